@@ -276,7 +276,7 @@ async fn connect_to_primary(
     current: &AtomicUsize,
 ) -> sqlx::Result<PgConnection> {
     if let [host] = hosts {
-        return Box::pin(PgConnection::connect_with(host)).await;
+        return connect_to_host(host).await;
     }
 
     let first = current.load(Relaxed);
@@ -301,12 +301,20 @@ async fn connect_to_primary(
 }
 
 async fn connect_if_writable(host: &PgConnectOptions) -> sqlx::Result<Option<PgConnection>> {
-    let mut connection = Box::pin(PgConnection::connect_with(host)).await?;
+    let mut connection = connect_to_host(host).await?;
     if fetch_text(&mut connection, "SHOW transaction_read_only").await? == "off" {
         return Ok(Some(connection));
     }
     connection.close().await?;
     Ok(None)
+}
+
+/// Connects with the current contents of the CA, certificate and key files, which may have been
+/// renewed.
+async fn connect_to_host(host: &PgConnectOptions) -> sqlx::Result<PgConnection> {
+    // sqlx reads those files once, and again only after a TLS option has been set.
+    let host = host.clone().ssl_mode(host.get_ssl_mode());
+    Box::pin(PgConnection::connect_with(&host)).await
 }
 
 /// Returns a query's only value. It prepares no statement, and so works through any pooler.

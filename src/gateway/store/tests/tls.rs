@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    path::Path,
     time::{Duration, SystemTime},
 };
 
@@ -10,17 +11,12 @@ use warren_identity::CertificateAuthority;
 
 use super::*;
 
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn connection_verifies_tls_and_hides_password() {
-    let server = Postgres::start(&[
-        "listen_addresses=127.0.0.1",
-        "password_encryption=scram-sha-256",
-    ]);
-    let dir = tempfile::tempdir().unwrap();
+/// Gives the server a certificate for `localhost` from a new CA, whose certificate goes to `root`.
+/// The server uses it after its next reload.
+fn replace_certificate(server: &Postgres, root: &Path) {
     let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
-    let root = dir.path().join("root.pem");
-    fs::write(&root, authority.bundle_pem()).unwrap();
+    fs::write(root, authority.bundle_pem()).unwrap();
+
     let names = ["localhost".to_owned()];
     let lifetime = Duration::from_secs(3_600);
     let (issued, key) = authority
@@ -35,9 +31,68 @@ async fn connection_verifies_tls_and_hides_password() {
         ["server.crt", "server.key"].map(|file| server.data_dir().join(file));
     fs::write(&cert_path, &issued.pem).unwrap();
     key.save(&key_path).unwrap();
-    [cert_path, key_path]
-        .iter()
-        .for_each(|path| server.chown_to_server_user(path));
+    server.chown_to_server_user(&cert_path);
+    server.chown_to_server_user(&key_path);
+}
+
+/// Waits until `open` succeeds, because the server applies new settings asynchronously.
+async fn open_after_reload(open: impl AsyncFn() -> Result<Store, StoreError>) -> Store {
+    for _ in 0..500 {
+        if let Ok(store) = open().await {
+            return store;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    open().await.unwrap()
+}
+
+/// Ends the store's connections, and checks that it opens a new one.
+async fn assert_reconnects(server: &Postgres, store: &Store) {
+    server.sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 't'");
+
+    // A connection that was in use a moment ago is not checked, so it may fail once.
+    if let Err(error) = store.settings().get_or_insert("k", "two").await {
+        assert!(matches!(error, StoreError::Unavailable { .. }), "{error}");
+        store.settings().get_or_insert("k", "two").await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn running_store_follows_a_ca_rotation() {
+    let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("root.pem");
+    replace_certificate(&server, &root);
+    server.sql("ALTER SYSTEM SET ssl = on");
+    server.sql("SELECT pg_reload_conf()");
+    server.create_database("t");
+
+    let url = format!(
+        "postgres://warren@localhost:{}/t?sslmode=verify-full&sslrootcert={}",
+        server.port(),
+        root.display()
+    );
+    let location: StoreLocation = url.parse().unwrap();
+    let store = open_after_reload(|| Store::open(&location)).await;
+
+    replace_certificate(&server, &root);
+    server.sql("SELECT pg_reload_conf()");
+    drop(open_after_reload(|| Store::open(&location)).await);
+
+    assert_reconnects(&server, &store).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn connection_verifies_tls_and_hides_password() {
+    let server = Postgres::start(&[
+        "listen_addresses=127.0.0.1",
+        "password_encryption=scram-sha-256",
+    ]);
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("root.pem");
+    replace_certificate(&server, &root);
     let hba = "local all all trust\nhostssl all all 127.0.0.1/32 scram-sha-256\n";
     fs::write(server.data_dir().join("pg_hba.conf"), hba).unwrap();
     server.sql("ALTER ROLE warren PASSWORD 'open sesame'");
@@ -57,21 +112,9 @@ async fn connection_verifies_tls_and_hides_password() {
     };
     let checked = format!("sslmode=verify-full&sslrootcert={}", root.display());
     let good = Some("open sesame");
-    // The server applies new settings asynchronously.
-    let mut opened = open(url("localhost", &checked), good).await;
-    for _ in 0..500 {
-        if opened.is_ok() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        opened = open(url("localhost", &checked), good).await;
-    }
-    opened
-        .unwrap()
-        .settings()
-        .get_or_insert("k", "one")
-        .await
-        .unwrap();
+    let opened = open_after_reload(|| open(url("localhost", &checked), good)).await;
+    opened.settings().get_or_insert("k", "one").await.unwrap();
+    drop(opened);
 
     let rejected = open(url("localhost", &checked), Some("shut sesame"))
         .await
@@ -109,10 +152,5 @@ async fn connection_verifies_tls_and_hides_password() {
         .unwrap();
     fs::write(&file, "new sesame\n").unwrap();
     server.sql("ALTER ROLE warren PASSWORD 'new sesame'");
-    server.sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 't'");
-    // A connection that was in use a moment ago is not checked, so it may fail once.
-    if let Err(error) = store.settings().get_or_insert("k", "two").await {
-        assert!(matches!(error, StoreError::Unavailable { .. }), "{error}");
-        store.settings().get_or_insert("k", "two").await.unwrap();
-    }
+    assert_reconnects(&server, &store).await;
 }
