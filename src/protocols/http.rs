@@ -77,6 +77,15 @@ const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto")
 /// window, so a live host acknowledges it even while the application is not reading.
 const MAX_REUSE_BODY_LEN: u64 = 64 << 10;
 
+/// Returns the name in [`CALLER_HEADER`], which is empty if the resource requires no token. The
+/// name of a user who has logged in with SSO can be any UTF-8.
+pub fn caller_name(headers: &HeaderMap) -> &str {
+    headers
+        .get(CALLER_HEADER)
+        .and_then(|name| str::from_utf8(name.as_bytes()).ok())
+        .unwrap_or_default()
+}
+
 /// Returns whether this status from a folder or a command is a failure that is logged and
 /// explained. Others, such as 404 and 412, are part of normal operation.
 pub fn is_service_failure(status: StatusCode) -> bool {

@@ -18,7 +18,7 @@ use warren_core::{
 };
 use warren_protocols::{
     command_result_header::{CANCEL_HEADER, CANCEL_KEY_HEADER, COMMAND_RESULT_HEADER},
-    http::{CALLER_HEADER, ERROR_HEADER, error_header_value},
+    http::{ERROR_HEADER, caller_name, error_header_value},
 };
 
 use crate::{
@@ -105,12 +105,7 @@ pub(crate) async fn handle_request(
     commands: &CommandSet,
     request: Request<Incoming>,
 ) -> CommandResponse {
-    let caller = request
-        .headers()
-        .get(CALLER_HEADER)
-        .and_then(|name| name.to_str().ok())
-        .unwrap_or_default()
-        .to_owned();
+    let caller = caller_name(request.headers()).to_owned();
     let wants_stream = accepts(&request, NDJSON);
     let accepts_events = accepts(&request, EVENT_STREAM);
     let session = request.headers().get(MCP_SESSION_HEADER).cloned();

@@ -14,7 +14,7 @@ use hyper::{
 };
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
-use warren_protocols::http::CALLER_HEADER;
+use warren_protocols::http::caller_name;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
@@ -113,15 +113,12 @@ async fn serve(
 /// Returns the folder with the request's caller, modification time and checksums.
 fn files_for_request(folder: &FolderFs, request: &Request<Incoming>) -> Result<FolderFs, Refusal> {
     let headers = request.headers();
-    let caller = headers
-        .get(CALLER_HEADER)
-        .and_then(|name| name.to_str().ok());
 
     Ok(FolderFs {
         locks: RequestLocks::new(
             folder.dir.clone(),
             folder.shared.clone(),
-            caller.unwrap_or_default(),
+            caller_name(headers),
         ),
         put: PutContext {
             mtime: requested_mtime(request)?,

@@ -141,7 +141,7 @@ impl OriginRewriter {
 
     /// Sets a header, unless `value` has characters that a header cannot carry.
     fn set_if_valid(headers: &mut HeaderMap, name: HeaderName, value: &str) {
-        if let Ok(value) = value.parse() {
+        if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
             headers.insert(name, value);
         }
     }
@@ -178,6 +178,18 @@ mod tests {
             },
         );
         head
+    }
+
+    #[test]
+    fn caller_name_need_not_be_ascii() {
+        let (mut head, ()) = Request::new(()).into_parts();
+        let caller = ForwardedCaller {
+            address: [10, 0, 0, 1].into(),
+            name: "jürgen",
+        };
+
+        rewriter("on").rewrite_request(&mut head, caller);
+        assert_eq!(crate::http::caller_name(&head.headers), "jürgen");
     }
 
     #[test]
