@@ -6,8 +6,6 @@
 use std::{path::Path, time::Duration};
 
 use lettre::{
-    Address,
-    address::AddressError,
     message::{Mailbox, Message as Email, header},
     transport::smtp::{
         Error as SmtpError,
@@ -35,11 +33,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 enum MailError {
     #[error(transparent)]
     Read(#[from] ReceiverError),
-    #[error("invalid email address `{address}`: {source}")]
-    Address {
-        address: String,
-        source: AddressError,
-    },
     #[error(transparent)]
     Build(#[from] lettre::error::Error),
     #[error("{}", describe_smtp_error(.0))]
@@ -136,7 +129,7 @@ async fn submit_email(
     to: &[&EmailAddress],
     email: &[u8],
 ) -> Result<Result<Accepted, DeliveryError>, MailError> {
-    let from = parse_address(&config.from)?;
+    let from = config.from.to_smtp();
     connection
         .command(MailFrom::new(Some(from), Vec::new()))
         .await?;
@@ -146,7 +139,7 @@ async fn submit_email(
     let mut remaining = Vec::new();
     for to in to {
         match connection
-            .command(Rcpt::new(parse_address(to)?, Vec::new()))
+            .command(Rcpt::new(to.to_smtp(), Vec::new()))
             .await
         {
             Ok(_) => accepted += 1,
@@ -189,7 +182,7 @@ async fn connect(
         user,
         tls,
     } = &config.server;
-    let hello = ClientId::Domain(domain_of(&config.from).to_owned());
+    let hello = ClientId::Domain(config.from.to_smtp().domain().to_owned());
 
     let implicit_tls = if *tls == SmtpTlsMode::Implicit {
         Some(tls_parameters(host, ca).await?)
@@ -244,11 +237,13 @@ async fn tls_parameters(host: &str, ca: Option<&Path>) -> Result<TlsParameters, 
 fn build_email(config: &EmailConfig, event: &EventRecord) -> Result<Vec<u8>, MailError> {
     let message = TextMessage::new(event);
     let date = std::time::UNIX_EPOCH + Duration::from_millis(event.created_ms);
+    let from = config.from.to_smtp();
+    let message_id = format!("<{}@{}>", event.id, from.domain());
     let mut email = Email::builder()
-        .from(Mailbox::new(None, parse_address(&config.from)?))
+        .from(Mailbox::new(None, from))
         .subject(format!("[Warren] {}", message.subject))
         .date(date)
-        .message_id(Some(format!("<{}@{}>", event.id, domain_of(&config.from))))
+        .message_id(Some(message_id))
         .header(header::ContentType::TEXT_PLAIN)
         // Suppresses automatic replies (RFC 3834, section 5).
         .raw_header(header::HeaderValue::new(
@@ -257,27 +252,10 @@ fn build_email(config: &EmailConfig, event: &EventRecord) -> Result<Vec<u8>, Mai
         ));
 
     for to in &config.to {
-        email = email.to(Mailbox::new(None, parse_address(to)?));
+        email = email.to(Mailbox::new(None, to.to_smtp()));
     }
 
     Ok(email.body(message.body)?.formatted())
-}
-
-fn parse_address(address: &EmailAddress) -> Result<Address, MailError> {
-    address
-        .as_str()
-        .parse()
-        .map_err(|source| MailError::Address {
-            address: address_to_string(address),
-            source,
-        })
-}
-
-fn domain_of(address: &EmailAddress) -> &str {
-    address
-        .as_str()
-        .rsplit_once('@')
-        .map_or("localhost", |(_, domain)| domain)
 }
 
 fn address_to_string(address: &EmailAddress) -> String {

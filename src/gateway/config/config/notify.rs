@@ -140,7 +140,7 @@ pub enum WebhookFormat {
 
 /// An email address of the form `NAME@HOST`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EmailAddress(String);
+pub struct EmailAddress(lettre::Address);
 
 /// An invalid value in the `notify` section. Messages omit values that may contain a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -336,7 +336,12 @@ impl FromStr for WebhookUrl {
 
 impl EmailAddress {
     pub fn as_str(&self) -> &str {
-        &self.0
+        self.0.as_ref()
+    }
+
+    /// Returns the address in the form that the SMTP client takes.
+    pub fn to_smtp(&self) -> lettre::Address {
+        self.0.clone()
     }
 }
 
@@ -344,9 +349,12 @@ impl FromStr for EmailAddress {
     type Err = ReceiverConfigError;
 
     fn from_str(text: &str) -> Result<Self, ReceiverConfigError> {
-        match text.rsplit_once('@') {
-            Some((name, host)) if is_plain_address_part(name) && is_plain_address_part(host) => {
-                Ok(Self(text.to_owned()))
+        match text.parse::<lettre::Address>() {
+            Ok(address)
+                if is_plain_address_part(address.user())
+                    && is_plain_address_part(address.domain()) =>
+            {
+                Ok(Self(address))
             }
             _ => Err(ReceiverConfigError::Address(text.to_owned())),
         }

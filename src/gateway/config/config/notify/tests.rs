@@ -98,6 +98,14 @@ fn receiver_errors_name_the_key_and_omit_secrets() {
             "invalid email address",
         ),
         (
+            "{name: a, email: {server: 'smtps://h', from: a@b, to: [a@b, a@gw_1.corp]}}",
+            "invalid email address `a@gw_1.corp`",
+        ),
+        (
+            "{name: a, email: {server: 'smtps://h', from: a..b@c, to: a@b}}",
+            "invalid email address `a..b@c`",
+        ),
+        (
             "{name: a, email: {server: 'smtp://u@h', tls: false, password_file: p, from: a@b, to: a@b}}",
             "TLS is required",
         ),
