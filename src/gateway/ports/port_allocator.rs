@@ -174,10 +174,17 @@ impl PortAllocator {
 
     /// Returns the port on `host` that `owner` had last, if it is in the range and free.
     pub(super) fn previous_port(&self, owner: &PortOwner, host: IpAddr) -> Option<u16> {
-        self.retired_by(owner, host)
-            .last()
-            .map(|(_, port)| *port)
-            .filter(|port| self.range.contains(*port))
+        let (retired_s, port) = self.retired_by(owner, host).pop_last()?;
+        if !self.range.contains(port) || self.may_have_had_another_owner(retired_s) {
+            return None;
+        }
+        Some(port)
+    }
+
+    /// Returns whether a port that was retired at `retired_s` may have gone to an owner that the
+    /// store has lost. No other tenant gets a port during its quarantine.
+    fn may_have_had_another_owner(&self, retired_s: u64) -> bool {
+        self.doubt.is_some() && !self.is_quarantined(retired_s)
     }
 
     /// Returns the free ports on `host`: first those that were never used, then those retired
@@ -254,9 +261,9 @@ impl PortAllocator {
             return Err(IngressError::StoreRestored);
         }
 
-        let is_own = self
-            .overlapping(address)
-            .any(|(previous, _)| previous.tenant == owner.tenant);
+        let is_own = self.overlapping(address).any(|(previous, retired_s)| {
+            previous.tenant == owner.tenant && !self.may_have_had_another_owner(retired_s)
+        });
         if is_own || !self.is_reserve(port) {
             return Ok(());
         }
@@ -653,6 +660,24 @@ mod tests {
         let refused = ports.check_named(&group, (HOST, 20).into());
         assert!(matches!(refused, Err(IngressError::StoreRestored)));
         ports.check_named(&group, (HOST, 19).into()).unwrap();
+    }
+
+    #[test]
+    fn tenant_gets_its_port_back_after_a_restore_only_during_the_quarantine() {
+        let db = owner(1, "db");
+        let address = (HOST, 19).into();
+        let mut ports = allocator(20, &[retired(19, db.clone(), 0)], 0);
+        ports.doubt = after_restores(1, []);
+        ports.check_named(&db, address).unwrap();
+        assert_eq!(ports.previous_port(&db, HOST), Some(19));
+
+        ports.now_s = 2 * QUARANTINE_S;
+        assert!(ports.check_named(&db, address).is_err());
+        assert_eq!(ports.previous_port(&db, HOST), None);
+
+        ports.doubt = None;
+        ports.check_named(&db, address).unwrap();
+        assert_eq!(ports.previous_port(&db, HOST), Some(19));
     }
 
     #[test]
