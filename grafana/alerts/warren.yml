@@ -1,9 +1,10 @@
 # Prometheus rules for Warren. They need only the gateways' metrics, scraped at least every 30 seconds.
 # Setup: docs/guides/monitoring.md. Runbooks: docs/reference/alerts.md.
 #
-# Three patterns recur:
+# Four patterns recur:
 # - `max without (instance, ...)` merges the gateways. It keeps the labels that you chose in `metrics_labels`.
 # - An alert that reads ALERTS keeps firing, with the same labels, until there is evidence of a recovery.
+# - A long window has a short one beside it. The long one is still full after a repair, so a hiccup would notify again.
 # - Errors and causes are in the annotations, because a changed label would notify again.
 groups:
   # One group, because each rule uses the results of those before it.
@@ -297,6 +298,7 @@ groups:
             and on (group) (last_over_time(warren:group_state{site="degraded"}[1m]) or on (group) last_over_time(warren:group_unobserved[1m]))
           or on (group) group without (state, severity, reason, site) (warren:group_state{site="degraded"})
             and on (group) sum by (group) (count_over_time(warren:group_state{site="degraded"}[15m])) > 20
+            and on (group) sum by (group) (count_over_time(warren:group_state{site="degraded"}[2m])) > 2
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.group "A group" }} cannot change its config'
@@ -310,6 +312,7 @@ groups:
             and on (group) (last_over_time(warren:group_state{site!=""}[1m]) or on (group) last_over_time(warren:group_unobserved[1m]))
           or on (group) group without (state, severity, reason, site) (warren:group_state{site="at_risk"})
             and on (group) sum by (group) (count_over_time(warren:group_state{site="at_risk"}[15m])) > 20
+            and on (group) sum by (group) (count_over_time(warren:group_state{site="at_risk"}[2m])) > 2
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.group "A group" }} has lost redundancy'
@@ -336,7 +339,10 @@ groups:
           group without (alertname, alertstate, severity) (ALERTS{alertname="WarrenSiteNeedsAttention", alertstate="firing"})
             and on (group) (last_over_time(warren:site_warning[1m]) or on (group) last_over_time(warren:group_unobserved[1m]))
           or on (group) group without (state, severity, reason, site) (warren:group_state)
-            and on (group) (warren:site_warning and count_over_time(warren:site_warning[30m]) > 60)
+            and on (group) (
+              warren:site_warning
+              and count_over_time(warren:site_warning[30m]) > 60 and count_over_time(warren:site_warning[2m]) > 2
+            )
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.group "A group" }} has a warning that does not affect callers yet'
@@ -400,7 +406,10 @@ groups:
           or on (group, resource) group without (state, severity, reason, target) (
             warren:resource_problem or on (group, resource) warren:resource_warning
           )
-            and on (group, resource) (warren:resource_warning and count_over_time(warren:resource_warning[30m]) > 60)
+            and on (group, resource) (
+              warren:resource_warning
+              and count_over_time(warren:resource_warning[30m]) > 60 and count_over_time(warren:resource_warning[2m]) > 2
+            )
             unless on (group, resource) ALERTS{alertname="WarrenResourceDown"}
         labels: {severity: warning}
         annotations:

@@ -74,6 +74,42 @@ tests:
           - {labels: '{alertname="WarrenSiteDegraded", group="g"}', value: 9}
           - {labels: '{alertname="WarrenSiteDown", group="g"}', value: 5}
 
+  - name: a hiccup after the repair does not raise a warning again
+    interval: 30s
+    input_series:
+      - {series: 'warren_gateway_ready{instance="a"}', values: 1x90}
+      - {series: 'warren_gateway_group_state{instance="a", group="g", state="at_risk", severity="warning", reason="one_agent_serving", site="at_risk"}', values: &hiccup 1x39 stale _x7 1 stale}
+      - {series: 'warren_gateway_group_state{instance="a", group="h", state="degraded", severity="warning", reason="no_quorum", site="degraded"}', values: *hiccup}
+      - {series: 'warren_gateway_group_state{instance="a", group="i", state="healthy", severity="info", reason="ok"}', values: 1x90}
+      - {series: 'warren_gateway_agent_condition{group="i", agent="x", condition="disk_low", severity="warning"}', values: *hiccup}
+      - {series: 'warren_gateway_resource_state{instance="a", group="i", resource="db", state="degraded", severity="warning", reason="some_sessions_failing"}', values: *hiccup}
+    promql_expr_test:
+      - expr: *minutes
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="WarrenSiteAtRisk", group="g"}', value: 16}
+          - {labels: '{alertname="WarrenSiteDegraded", group="h"}', value: 16}
+          - {labels: '{alertname="WarrenSiteNeedsAttention", group="i"}', value: 6}
+          - {labels: '{alertname="WarrenResourceWarning", group="i", resource="db"}', value: 6}
+
+  - name: a problem that comes and goes raises its warning once
+    interval: 30s
+    input_series:
+      - {series: 'warren_gateway_ready{instance="a"}', values: 1x90}
+      - {series: 'warren_gateway_group_state{instance="a", group="g", state="at_risk", severity="warning", reason="one_agent_serving", site="at_risk"}', values: &flapping 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale 1x1 stale}
+      - {series: 'warren_gateway_group_state{instance="a", group="h", state="degraded", severity="warning", reason="no_quorum", site="degraded"}', values: *flapping}
+      - {series: 'warren_gateway_group_state{instance="a", group="i", state="healthy", severity="info", reason="ok"}', values: 1x90}
+      - {series: 'warren_gateway_agent_condition{group="i", agent="x", condition="disk_low", severity="warning"}', values: *flapping}
+      - {series: 'warren_gateway_resource_state{instance="a", group="i", resource="db", state="degraded", severity="warning", reason="some_sessions_failing"}', values: *flapping}
+    promql_expr_test:
+      - expr: *minutes
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="WarrenSiteAtRisk", group="g"}', value: 37.75}
+          - {labels: '{alertname="WarrenSiteDegraded", group="h"}', value: 37.75}
+          - {labels: '{alertname="WarrenSiteNeedsAttention", group="i"}', value: 22.75}
+          - {labels: '{alertname="WarrenResourceWarning", group="i", resource="db"}', value: 22.75}
+
   - name: alerts outlast an outage of the gateways, and resolve when the groups are deleted
     interval: 30s
     input_series:
