@@ -9,7 +9,7 @@ use std::{
     io,
     net::SocketAddr,
     sync::{Arc, Mutex, Weak},
-    thread,
+    thread::{self, ThreadId},
     time::Duration,
 };
 
@@ -87,6 +87,8 @@ struct StatusEvidence {
     calls: BTreeMap<u16, Vec<Call>>,
     reports: Vec<Report>,
     wants_canary: bool,
+    /// The thread that polls each gateway address.
+    watchers: BTreeMap<SocketAddr, ThreadId>,
 }
 
 #[derive(Debug)]
@@ -219,28 +221,48 @@ impl Witness {
         }
     }
 
-    /// Polls a group's status at one gateway, from the first session until the oracle is dropped.
+    /// Polls a group's status at one gateway, from the first session until the oracle is dropped or
+    /// the gateway gets another watcher.
     pub fn watch_gateway(
         self,
         gateway: SocketAddr,
         read: impl Fn() -> Option<Value> + Send + 'static,
     ) {
-        thread::spawn(move || {
-            // A restarted gateway gets a new watcher, which has not seen the outage.
-            let mut silent_at = uptime();
-            while let Some(is_idle) = self.0.upgrade().map(|all| lock(&all).calls.is_empty()) {
-                match ((!is_idle).then(&read), self.0.upgrade()) {
-                    (Some(Some(status)), Some(evidence)) => {
+        let Some(evidence) = self.0.upgrade() else {
+            return;
+        };
+
+        // The new thread needs this lock, so it cannot look for its ID too early.
+        let mut evidence = lock(&evidence);
+        let watcher = thread::spawn(move || self.poll_status(gateway, read));
+        evidence.watchers.insert(gateway, watcher.thread().id());
+    }
+
+    fn poll_status(&self, gateway: SocketAddr, read: impl Fn() -> Option<Value>) {
+        // A restarted gateway gets a new watcher, which has not seen the outage.
+        let mut silent_at = uptime();
+
+        while let Some(evidence) = self.0.upgrade() {
+            // The old watcher's connection would look like a leak in the restarted gateway.
+            if lock(&evidence).watchers[&gateway] != thread::current().id() {
+                return;
+            }
+
+            let has_calls = !lock(&evidence).calls.is_empty();
+            if has_calls {
+                match read() {
+                    Some(status) => {
                         let parse = |one| Report::parse(gateway, silent_at, &status, one);
                         let reports = items(&status["resources"]).filter_map(parse);
                         lock(&evidence).reports.extend(reports);
                     }
-                    (Some(None), _) => silent_at = uptime(),
-                    _ => {}
+                    None => silent_at = uptime(),
                 }
-                sleep(POLL_INTERVAL);
             }
-        });
+
+            drop(evidence);
+            sleep(POLL_INTERVAL);
+        }
     }
 }
 
@@ -316,6 +338,23 @@ fn have_all_succeeded(calls: &[Call], at: Duration, is_canary: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_watcher_of_a_gateway_ends_only_its_earlier_watcher() {
+        let _oracle = StatusOracle::start();
+        let clients = [2, 1, 1, 1].map(|port| {
+            let client = Arc::new(None);
+            let weak = Arc::downgrade(&client);
+            let gateway = ([127, 0, 0, 1], port).into();
+            Witness::current().watch_gateway(gateway, move || (*client).clone());
+            weak
+        });
+
+        crate::eventually("the replaced watchers have ended", MAX_LAG, || {
+            let is_open = clients.each_ref().map(|client| client.strong_count() > 0);
+            (is_open == [true, false, false, true]).then_some(())
+        });
+    }
 
     #[test]
     fn report_must_match_the_callers_once_status_has_had_time() {
