@@ -93,7 +93,7 @@ pub(super) fn all_agents_report_target_down(recorder: &mut Recorder) {
     // By default, the port would close while the target is down.
     let port = site.create_resource_with("echo", echo.address, &["--when-down", "accept"]);
     wait_until("all agents report the target down", || {
-        site.resource("echo")["reason"] == "health_checks_failing"
+        site.resource("echo")["state"] == "down"
     });
     echo.start();
     let opens = SessionLoad::opens(port, 2, OPEN_INTERVAL);
