@@ -74,7 +74,7 @@ impl ToolFinder {
             let errors = String::from_utf8_lossy(&output.stderr);
             let error = errors
                 .lines()
-                .find(|line| line.contains("error"))
+                .find(|line| line.starts_with("error"))
                 .or_else(|| errors.lines().last());
             bail!(
                 "{program} cannot be built: {}",

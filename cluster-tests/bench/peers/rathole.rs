@@ -1,6 +1,10 @@
 //! rathole 0.5.0 with TLS, from the crate registry.
 
-use std::{path::Path, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, Result};
 use warren_testkit::ports;
@@ -22,11 +26,12 @@ pub(super) const PEER: Peer = Peer {
 };
 
 fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
+    let scratch = tempfile::tempdir()?;
     let program = tools.find_or_build("rathole", |root: &Path| {
+        let source = download_without_lock_file(scratch.path())?;
         let mut cargo = Command::new("cargo");
-        cargo
-            .args(["install", "rathole", "--version", VERSION, "--root"])
-            .arg(root);
+        cargo.args(["install", "--root"]).arg(root);
+        cargo.arg("--path").arg(source);
         Ok(cargo)
     })?;
     tools.find("openssl")?;
@@ -40,6 +45,19 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
         programs: vec![program],
         version,
     })
+}
+
+/// Returns the directory of rathole's source, below `dir`. `cargo install rathole` would use the
+/// crate's lock file, whose version of `time` does not compile with current Rust.
+fn download_without_lock_file(dir: &Path) -> Result<PathBuf> {
+    let cargo = Path::new("cargo");
+    tools::run(cargo, &["init", "--name=download", "--vcs=none"], dir)?;
+    tools::run(cargo, &["add", &format!("rathole@={VERSION}")], dir)?;
+    tools::run(cargo, &["vendor"], dir)?;
+
+    let source = dir.join("vendor/rathole");
+    fs::remove_file(source.join("Cargo.lock"))?;
+    Ok(source)
 }
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
