@@ -42,6 +42,7 @@ with_internet workstation 'pip install'
 in_shell workstation '. venv/bin/activate'
 with_internet workstation 'npm install'
 for program in 'python query.py' 'node query.mjs'; do run workstation "$program"; done
+run workstation 'warren users create'
 
 run gateway-1 'systemctl stop warren-gateway'
 # A reader takes longer than the agents to get here. A gateway's decisions list only agents that it has seen.
@@ -99,6 +100,7 @@ for name in gateway-1 gateway-2; do run "$name" --metrics; done
 repeat 30 monitor readyz
 # The machines are copies of this one, which has the packages.
 in_shell monitor "$(guide block 'apt-get install' | grep -v ^apt-get)"
+run monitor 'cp grafana/prometheus.yml'
 on monitor sed -i '/^scrape_configs:/Q' /etc/prometheus/prometheus.yml
 save monitor scrape_configs /etc/prometheus/prometheus.yml
 run monitor 'promtool check'
