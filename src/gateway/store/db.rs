@@ -35,6 +35,7 @@ pub(crate) mod json_row;
 mod listen_notify;
 mod migrations;
 mod postgres;
+mod postgres_pool;
 pub(crate) mod quota_check;
 mod row;
 mod single_statement;
@@ -51,6 +52,7 @@ pub(crate) use connection::ConnectionGuard;
 pub(crate) use errors::{classify_error, is_unavailable};
 use errors::{open_error, reword_tls_error};
 pub(crate) use listen_notify::{ChangeListener, ListenerTimeouts};
+use postgres_pool::ConnectionPool;
 use quota_check::TenantAccount;
 pub(crate) use row::{DbRow, map_unique_violation, not_found};
 pub(crate) use single_statement::SingleStatement;
@@ -96,7 +98,7 @@ pub(crate) struct Database {
 #[derive(Debug, Clone)]
 enum DatabasePool {
     Sqlite(SqlitePool, Wal),
-    Postgres(postgres::ConnectionPool),
+    Postgres(ConnectionPool),
 }
 
 /// The outcome of [`Database::probe_write`].
@@ -115,8 +117,7 @@ impl Database {
                 DatabasePool::Sqlite(sqlite::pool(path), Wal::for_database(path))
             }
             StoreLocation::Postgres(url) => {
-                let pool = postgres::ConnectionPool::new(url)
-                    .map_err(|error| open_error(location, error))?;
+                let pool = ConnectionPool::new(url).map_err(|error| open_error(location, error))?;
                 DatabasePool::Postgres(pool)
             }
         };

@@ -7,7 +7,8 @@ use sqlx::{AssertSqlSafe, Sqlite, pool::PoolConnection};
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use super::{
-    DbRow, RESPONSE_TIMEOUT, Statement, Turn, classify_error, postgres, work_counter::WorkCounter,
+    DbRow, RESPONSE_TIMEOUT, Statement, Turn, classify_error, postgres,
+    postgres_pool::PooledConnection, work_counter::WorkCounter,
 };
 use crate::Result;
 
@@ -19,7 +20,7 @@ use crate::Result;
 )]
 pub(super) enum AnyConnection {
     Sqlite(PoolConnection<Sqlite>),
-    Postgres(postgres::PooledConnection),
+    Postgres(PooledConnection),
 }
 
 /// A connection that returns to its pool only if it is idle.
@@ -69,12 +70,11 @@ impl ConnectionGuard {
                         .await
                         .map(|result| result.rows_affected())
                 }
-                AnyConnection::Postgres(conn) => with_timeout(
-                    limit,
-                    statement.to_sqlx_query().execute(&mut conn.connection),
-                )
-                .await
-                .map(|result| result.rows_affected()),
+                AnyConnection::Postgres(conn) => {
+                    with_timeout(limit, statement.to_sqlx_query().execute(conn.connection()))
+                        .await
+                        .map(|result| result.rows_affected())
+                }
             };
             self.finish_statement(operation, result)
                 .inspect(|rows| self.work.add_rows(*rows))
@@ -96,7 +96,7 @@ impl ConnectionGuard {
                 }
                 AnyConnection::Postgres(conn) => with_timeout(
                     limit,
-                    statement.to_sqlx_query().fetch_all(&mut conn.connection),
+                    statement.to_sqlx_query().fetch_all(conn.connection()),
                 )
                 .await
                 .map(|rows| rows.into_iter().map(DbRow::Postgres).collect()),
@@ -120,7 +120,7 @@ impl ConnectionGuard {
                     .await
                     .map(drop),
                 AnyConnection::Postgres(conn) => {
-                    with_timeout(limit, command.execute(&mut conn.connection))
+                    with_timeout(limit, command.execute(conn.connection()))
                         .await
                         .map(drop)
                 }
@@ -156,7 +156,7 @@ impl Drop for ConnectionGuard {
         if self.in_flight || self.in_transaction {
             match self.connection.take() {
                 Some(AnyConnection::Sqlite(conn)) => drop(conn.detach()),
-                Some(AnyConnection::Postgres(conn)) => drop(postgres::PooledConnection::take(conn)),
+                Some(AnyConnection::Postgres(conn)) => conn.abandon(),
                 None => {}
             }
         }

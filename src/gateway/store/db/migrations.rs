@@ -44,7 +44,7 @@ impl Database {
                 let mut pooled = pool.acquire().await?;
                 // The future of `run` is not `Send` for a borrowed connection.
                 POSTGRES_MIGRATOR
-                    .run_direct(None, &mut pooled.connection, false)
+                    .run_direct(None, pooled.connection(), false)
                     .await
             }
         };

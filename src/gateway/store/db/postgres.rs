@@ -10,26 +10,18 @@ use std::{
     time::Duration,
 };
 
-use deadpool::managed::{self, Metrics, PoolError, QueueMode, RecycleError, RecycleResult};
 use parking_lot::Mutex;
 use sqlx::{
     Connection, Executor, PgConnection, PgPool, Postgres, Row,
     postgres::{PgConnectOptions, PgDatabaseError, PgSeverity, PgSslMode},
 };
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{sleep, timeout},
-};
+use tokio::time::timeout;
 use tracing::warn;
 use warren_net::offload;
 
 use super::{ACQUIRE_TIMEOUT, STATEMENT_TIMEOUT, is_unavailable, pool_options};
-use crate::{location::PostgresUrl, timeouts::PostgresTimeouts};
+use crate::location::PostgresUrl;
 
-/// The pool size. A request holds a connection for a few round trips.
-const MAX_CONNECTIONS: usize = 16;
-/// The other connections are left for reads, which work even while commits wait.
-const MAX_WRITERS: usize = 12;
 /// The number of prepared statements per connection. It has room for all that a gateway uses.
 const STATEMENT_CACHE_CAPACITY: usize = 400;
 /// Timeout for each of several hosts. It is below [`ACQUIRE_TIMEOUT`], so that the next gets a turn.
@@ -38,14 +30,7 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The SQLSTATE codes `too_many_connections` and `cannot_connect_now`.
 const TRANSIENT_SQLSTATES: [&str; 2] = ["53300", "57P03"];
 
-/// A connection that returns to its pool when it is dropped.
-pub(super) type PooledConnection = managed::Object<Connector>;
-
-/// A pool that connects on first use. Clones share it.
-#[derive(Debug, Clone)]
-pub(super) struct ConnectionPool(managed::Pool<Connector>);
-
-/// Opens and checks the pool's connections.
+/// Opens the connections of a pool, and terminates the backends that they leave behind.
 #[derive(Debug)]
 pub(super) struct Connector {
     url: PostgresUrl,
@@ -53,24 +38,39 @@ pub(super) struct Connector {
     options: Mutex<Vec<PgConnectOptions>>,
     /// The index of the host to try first.
     current_host: AtomicUsize,
-    writers: Arc<Semaphore>,
-    /// The keys of the connections that have left the pool, whose backends may still be running.
-    abandoned: Mutex<Vec<i64>>,
-    /// Held while connecting if there are such backends, so that the server has at most one more
-    /// than [`MAX_CONNECTIONS`].
+    backends: Arc<Mutex<Backends>>,
+    /// Held while connecting if backends have been abandoned, so that the server has at most one
+    /// more than the pool's size.
     replacing: tokio::sync::Mutex<()>,
-    timeouts: PostgresTimeouts,
 }
 
-/// A connection whose backend holds the advisory lock `key`. Unlike a process ID, that cannot name
-/// another client's backend after a failover or behind a pooler.
+#[derive(Debug, Default)]
+struct Backends {
+    /// How many have an open connection.
+    connected: usize,
+    /// The keys of those whose connection has been closed, but which may still be running.
+    abandoned: Vec<i64>,
+}
+
+/// The key of an advisory lock that a connection's backend holds. Unlike a process ID, it cannot
+/// name another client's backend after a failover or behind a pooler.
+///
+/// Dropping it marks the backend as abandoned.
 #[derive(Debug)]
-pub(super) struct KeyedConnection {
-    pub(super) connection: PgConnection,
+pub(super) struct BackendKey {
     key: i64,
+    backends: Arc<Mutex<Backends>>,
 }
 
-impl ConnectionPool {
+impl Drop for BackendKey {
+    fn drop(&mut self) {
+        let mut backends = self.backends.lock();
+        backends.connected -= 1;
+        backends.abandoned.push(self.key);
+    }
+}
+
+impl Connector {
     #[allow(clippy::disallowed_methods, reason = "runs before serving")]
     pub(super) fn new(url: &PostgresUrl) -> sqlx::Result<Self> {
         let options = connect_options(url)?;
@@ -82,33 +82,23 @@ impl ConnectionPool {
             warn!(store = %url, "the PostgreSQL server's certificate is not being verified; set sslmode=verify-full");
         }
 
-        let connector = Connector {
+        Ok(Self {
             url: url.clone(),
             options: Mutex::new(options),
             current_host: AtomicUsize::new(0),
-            writers: Arc::new(Semaphore::new(MAX_WRITERS)),
-            abandoned: Mutex::default(),
+            backends: Arc::default(),
             replacing: tokio::sync::Mutex::default(),
-            timeouts: PostgresTimeouts::DEFAULT,
-        };
-        managed::Pool::builder(connector)
-            .max_size(MAX_CONNECTIONS)
-            // The connection that was used last needs no ping, and the others can expire.
-            .queue_mode(QueueMode::Lifo)
-            .build()
-            .map(Self)
-            .map_err(|error| sqlx::Error::Configuration(error.into()))
+        })
     }
 
-    /// Checks that the server accepts connections, and gives each a backend of its own. Bypasses
-    /// the pool, which would report any error as a timeout.
-    pub(super) async fn check_server(&self) -> sqlx::Result<()> {
-        let connector = self.0.manager();
-        let hosts = reread_options(&connector.url).await?;
+    /// Checks within `limit` that the server accepts connections, and gives each a backend of its
+    /// own. Unlike the pool, this reports a refused connection at once.
+    pub(super) async fn check_server(&self, limit: Duration) -> sqlx::Result<()> {
+        let hosts = reread_options(&self.url).await?;
 
         let check = async {
-            let mut first = connect_to_primary(&hosts, &connector.current_host).await?;
-            let mut second = connect_to_primary(&hosts, &connector.current_host).await?;
+            let mut first = connect_to_primary(&hosts, &self.current_host).await?;
+            let mut second = connect_to_primary(&hosts, &self.current_host).await?;
 
             // A pooler that rotates its backends fails the first comparison, and one that reuses
             // the latest fails the second.
@@ -126,106 +116,15 @@ impl ConnectionPool {
             second.close().await
         };
 
-        let checked = timeout(self.timeouts().connect, Box::pin(check)).await;
-        checked.map_err(|_| timeout_error(self.timeouts().connect))?
+        let checked = timeout(limit, Box::pin(check)).await;
+        checked.map_err(|_| timeout_error(limit))?
     }
 
-    pub(super) async fn acquire(&self) -> sqlx::Result<PooledConnection> {
-        self.0.retain(|_, used| {
-            used.last_used() < self.timeouts().idle
-                && used.age() < self.timeouts().max_connection_lifetime
-        });
-        match timeout(ACQUIRE_TIMEOUT, self.0.get()).await {
-            Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(PoolError::Backend(error))) => Err(error),
-            Ok(Err(_)) => Err(sqlx::Error::PoolClosed),
-            Err(_) => Err(sqlx::Error::PoolTimedOut),
-        }
-    }
-
-    pub(super) async fn acquire_write_permit(&self) -> sqlx::Result<OwnedSemaphorePermit> {
-        let writers = Arc::clone(&self.0.manager().writers);
-        let permit = timeout(ACQUIRE_TIMEOUT, writers.acquire_owned()).await;
-        permit
-            .ok()
-            .and_then(Result::ok)
-            .ok_or(sqlx::Error::PoolTimedOut)
-    }
-
-    /// Closes the connections that are not in use. Returns the number that remain open.
-    pub(super) async fn close_idle(&self) -> usize {
-        for idle in self.0.retain(|_, _| false).removed {
-            // The connection is gone whether or not it closes cleanly.
-            drop(timeout(self.timeouts().connect_retry_delay, idle.connection.close()).await);
-        }
-        self.0.status().size
-    }
-
-    pub(super) async fn close(&self) {
-        self.close_idle().await;
-        self.0.close();
-    }
-
-    fn timeouts(&self) -> &PostgresTimeouts {
-        &self.0.manager().timeouts
-    }
-}
-
-impl Connector {
-    /// Waits for a server that is restarting or full. If it rejects the login, rereads the password
-    /// file, which may have changed, and tries once more.
-    async fn connect(&self) -> sqlx::Result<PgConnection> {
-        let mut may_reread = self.url.password_file().is_some();
-        loop {
-            let options = self.options.lock().clone();
-            match connect_to_primary(&options, &self.current_host).await {
-                Err(error) if is_transient(&error) => {
-                    sleep(self.timeouts.connect_retry_delay).await
-                }
-                Err(sqlx::Error::Database(_)) if may_reread => {
-                    may_reread = false;
-                    let options = reread_options(&self.url).await?;
-                    *self.options.lock() = options;
-                }
-                connected => return connected,
-            }
-        }
-    }
-
-    /// A backend that waits for a standby notices neither `statement_timeout` nor a closed socket.
-    /// Its transaction has committed locally, but its caller is gone and never sees a success.
-    async fn terminate_abandoned(&self, connection: &mut PgConnection) -> sqlx::Result<()> {
-        let keys = self.abandoned.lock().clone();
-        if keys.is_empty() {
-            return Ok(());
-        }
-
-        let terminate = format!(
-            "SET LOCAL client_min_messages = error; SELECT pg_terminate_backend(pid) FROM pg_locks \
-             WHERE locktype = 'advisory' AND ((classid::bigint << 32) | objid::bigint) = ANY (ARRAY{keys:?})"
-        );
-        match connection.execute(sqlx::AssertSqlSafe(terminate)).await {
-            Ok(_) => {}
-            Err(sqlx::Error::Database(error)) if !ends_session(&*error) => {
-                // The connection itself is fine, so the failure must not keep it out of the pool.
-                warn!(%error, "failed to terminate abandoned store connections");
-            }
-            Err(error) => return Err(error),
-        }
-
-        self.abandoned.lock().retain(|key| !keys.contains(key));
-        Ok(())
-    }
-}
-
-impl managed::Manager for Connector {
-    type Type = KeyedConnection;
-    type Error = sqlx::Error;
-
-    async fn create(&self) -> sqlx::Result<KeyedConnection> {
+    /// Opens a connection with the store's session settings.
+    pub(super) async fn open(&self) -> sqlx::Result<(PgConnection, BackendKey)> {
         // The lock is kept only if there are backends to replace. Otherwise, connections open in parallel.
         let replacing = self.replacing.lock().await;
-        let has_abandoned = !self.abandoned.lock().is_empty();
+        let has_abandoned = !self.backends.lock().abandoned.is_empty();
         let replacing = has_abandoned.then_some(replacing);
         let mut connection = Box::pin(self.connect()).await?;
         self.terminate_abandoned(&mut connection).await?;
@@ -246,26 +145,61 @@ impl managed::Manager for Connector {
             2 * limit
         );
         connection.execute(sqlx::AssertSqlSafe(limits)).await?;
-        Ok(KeyedConnection { connection, key })
+
+        self.backends.lock().connected += 1;
+        let backends = Arc::clone(&self.backends);
+        Ok((connection, BackendKey { key, backends }))
     }
 
-    async fn recycle(
+    /// Returns whether any connection from [`Self::open`] is still open.
+    pub(super) fn has_connections(&self) -> bool {
+        self.backends.lock().connected > 0
+    }
+
+    /// If the server rejects the login, rereads the password file, which may have changed, and
+    /// tries once more.
+    async fn connect(&self) -> sqlx::Result<PgConnection> {
+        let mut may_reread = self.url.password_file().is_some();
+        loop {
+            let options = self.options.lock().clone();
+            match connect_to_primary(&options, &self.current_host).await {
+                Err(error @ sqlx::Error::Database(_)) if may_reread && !is_transient(&error) => {
+                    may_reread = false;
+                    let options = reread_options(&self.url).await?;
+                    *self.options.lock() = options;
+                }
+                connected => return connected,
+            }
+        }
+    }
+
+    /// A backend that waits for a standby notices neither `statement_timeout` nor a closed socket.
+    /// Its transaction has committed locally, but its caller is gone and never sees a success.
+    pub(super) async fn terminate_abandoned(
         &self,
-        idle: &mut KeyedConnection,
-        used: &Metrics,
-    ) -> RecycleResult<sqlx::Error> {
-        let connection = &mut idle.connection;
-        self.terminate_abandoned(connection)
-            .await
-            .map_err(RecycleError::Backend)?;
-        if used.last_used() < self.timeouts.ping_after_idle {
+        connection: &mut PgConnection,
+    ) -> sqlx::Result<()> {
+        let keys = self.backends.lock().abandoned.clone();
+        if keys.is_empty() {
             return Ok(());
         }
-        connection.ping().await.map_err(RecycleError::Backend)
-    }
 
-    fn detach(&self, removed: &mut KeyedConnection) {
-        self.abandoned.lock().push(removed.key);
+        let terminate = format!(
+            "SET LOCAL client_min_messages = error; SELECT pg_terminate_backend(pid) FROM pg_locks \
+             WHERE locktype = 'advisory' AND ((classid::bigint << 32) | objid::bigint) = ANY (ARRAY{keys:?})"
+        );
+        match connection.execute(sqlx::AssertSqlSafe(terminate)).await {
+            Ok(_) => {}
+            Err(sqlx::Error::Database(error)) if !ends_session(&*error) => {
+                // The connection itself is fine, so the failure must not keep it out of the pool.
+                warn!(%error, "failed to terminate abandoned store connections");
+            }
+            Err(error) => return Err(error),
+        }
+
+        let abandoned = &mut self.backends.lock().abandoned;
+        abandoned.retain(|key| !keys.contains(key));
+        Ok(())
     }
 }
 
@@ -330,7 +264,8 @@ fn timeout_error(limit: Duration) -> sqlx::Error {
     sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
 }
 
-fn is_transient(error: &sqlx::Error) -> bool {
+/// Returns whether the server is restarting or full.
+pub(super) fn is_transient(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(cause) => cause.kind() == io::ErrorKind::ConnectionRefused,
         sqlx::Error::Database(cause) => cause

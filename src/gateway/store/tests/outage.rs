@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use sqlx::{Connection, Executor, PgConnection};
 use warren_core::message_formatting::error_chain;
 use warren_testkit::PgBouncer;
@@ -106,6 +107,84 @@ async fn pooler_in_transaction_mode_is_refused() {
     let url = format!("postgres://warren@{}/postgres", pooler.address());
     let error = error_chain(&open_url(&url).await.unwrap_err());
     assert!(error.contains("use session mode"), "{error}");
+}
+
+/// Makes more reads at once than the pool has connections.
+async fn assert_reads_succeed_together(store: &Store) {
+    let settings = store.settings();
+    for read in join_all((0..40).map(|_| settings.get("k"))).await {
+        read.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and PgBouncer"]
+async fn requests_share_the_connections_that_a_full_pooler_grants() {
+    // The first limit makes further clients wait, and the second rejects them.
+    for limit in ["default_pool_size = 2", "max_client_conn = 4"] {
+        let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
+        let settings = format!("{limit}\nauth_type = trust");
+        let pooler = PgBouncer::start_with(&server, "warren", "", &settings);
+        let url = format!("postgres://warren@{}/postgres", pooler.address());
+
+        assert_reads_succeed_together(&open_url(&url).await.unwrap()).await;
+    }
+}
+
+/// Opens a store as the role `limited`, with a URL that lists the server `times` times.
+async fn open_as_limited_role(server: &Postgres, times: usize) -> Store {
+    server.sql("CREATE ROLE limited LOGIN");
+    server.sql("CREATE DATABASE limited OWNER limited");
+
+    let hosts = vec![format!("127.0.0.1:{}", server.port()); times].join(",");
+    let url = format!("postgres://limited@{hosts}/limited");
+    open_url(&url).await.unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn requests_share_the_connections_that_a_full_server_grants() {
+    for hosts in [1, 2] {
+        let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
+        let store = open_as_limited_role(&server, hosts).await;
+
+        server.sql("ALTER ROLE limited CONNECTION LIMIT 0");
+        assert_reads_succeed_together(&store).await;
+
+        // Without any connection, the store really is unavailable.
+        store.database.close_idle_connections().await;
+        let error = store.settings().get("k").await.unwrap_err();
+        assert!(matches!(error, StoreError::Unavailable { .. }), "{error:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn pool_grows_even_if_the_request_gets_another_connection_first() {
+    let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let store = open_as_limited_role(&server, 1).await;
+    let observer_url = create_database(&server).to_string();
+    let mut observer = PgConnection::connect(&observer_url).await.unwrap();
+    let database = &store.database;
+    database.close_idle_connections().await;
+    let first = database.acquire("test").await.unwrap();
+
+    // The second request starts to open a connection, and then gets the first one.
+    let (second, ()) = tokio::join!(biased; database.acquire("test"), async { drop(first) });
+    let _second = second.unwrap();
+
+    // Each connection takes this lock last.
+    let locks = "SELECT pid FROM pg_locks WHERE locktype = 'advisory'";
+    let opened = async {
+        while observer.fetch_all(locks).await.unwrap().len() != 2 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let opened = tokio::time::timeout(Duration::from_secs(60), opened).await;
+    opened.expect("the connection opens");
+
+    server.sql("ALTER ROLE limited CONNECTION LIMIT 0");
+    database.acquire("test").await.unwrap();
 }
 
 #[tokio::test]
@@ -243,7 +322,7 @@ async fn lost_standby_fails_only_writes_and_leaks_no_backends() {
     let unaware = store.database.ignoring_health();
     let insert = "INSERT INTO changes (source) VALUES ('test')";
     let writes = (0..20).map(|_| db::sql("write", insert).execute(&unaware));
-    let writes = futures_util::future::join_all(writes);
+    let writes = join_all(writes);
     let (written, read) = futures_util::future::join(writes, store.changes().poll()).await;
     assert!(written.iter().all(|result| result.is_err()));
     read.unwrap();
