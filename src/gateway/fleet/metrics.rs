@@ -361,6 +361,12 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of store operations that failed, including background work, by reason (unavailable or rejected). A name that is already in use counts as rejected.",
     ),
     metric(
+        warren_store::STORE_CONNECT_FAILURES_TOTAL,
+        Counter,
+        &[],
+        "Number of failed attempts to open a connection to PostgreSQL. Requests keep working as long as the gateway has other connections.",
+    ),
+    metric(
         warren_store::STORE_ROWS_TOTAL,
         Counter,
         &[],

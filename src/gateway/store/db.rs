@@ -485,17 +485,11 @@ fn pool_options<D: sqlx::Database>() -> PoolOptions<D> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::captured_log::CapturedLog;
 
     #[tokio::test]
     async fn slow_acquire_is_logged_at_debug_level() {
-        // With only one subscriber, tracing lets a thread without it disable a callsite for all
-        // threads.
-        let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let subscriber = tracing_subscriber::fmt().with_env_filter("sqlx::pool::acquire=debug");
-        let _guard = tracing::subscriber::set_default(
-            subscriber.with_writer(log.reopen().unwrap()).finish(),
-        );
+        let log = CapturedLog::start("sqlx::pool::acquire=debug");
         let options = pool_options::<sqlx::Sqlite>().acquire_slow_threshold(Duration::ZERO);
         options
             .connect("sqlite::memory:")
@@ -504,7 +498,7 @@ mod tests {
             .acquire()
             .await
             .unwrap();
-        let log = std::fs::read_to_string(log.path()).unwrap();
+        let log = log.text();
         assert!(log.contains("DEBUG") && !log.contains("WARN"), "{log}");
     }
 }

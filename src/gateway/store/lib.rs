@@ -27,6 +27,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub mod audit_writer;
+#[cfg(test)]
+mod captured_log;
 mod change_feed;
 pub mod clock;
 mod db;
@@ -50,7 +52,8 @@ mod view;
 pub use change_feed::{ChangeFeed, Changes, Subscription};
 pub use db::idempotency::IdempotencyClaim;
 pub use db::work_counter::{
-    STORE_ERRORS_TOTAL, STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL, StoreWork,
+    STORE_CONNECT_FAILURES_TOTAL, STORE_ERRORS_TOTAL, STORE_ROWS_TOTAL, STORE_STATEMENTS_TOTAL,
+    StoreWork,
 };
 use db::{ChangeListener, Database, ListenerTimeouts};
 pub use error::{Result, StoreError};

@@ -163,6 +163,7 @@ impl StoreMonitor {
             for reason in ["unavailable", "rejected"] {
                 metrics::counter!(crate::STORE_ERRORS_TOTAL, "reason" => reason).increment(0);
             }
+            metrics::counter!(crate::STORE_CONNECT_FAILURES_TOTAL).increment(0);
             store.view().set_max_age(cache.max_age);
             let is_down = store.database.is_down();
 

@@ -73,6 +73,8 @@ timeouts! {
         ping_after_idle = Duration::from_millis(200),
         /// Delay before a failed connection attempt is repeated, and the timeout for closing one.
         connect_retry_delay = Duration::from_millis(200),
+        /// The same delay after a rejected login, while other connections are still open.
+        login_retry_delay = Duration::from_secs(2),
         /// An unused connection is closed after this time, which frees its slot at the server.
         idle = Duration::from_secs(300),
         /// Connections are replaced at this age, so that they follow changes of DNS and

@@ -8,18 +8,23 @@
 //! sqlx also makes a round trip for each one that is returned. That of bb8 hides why a connection
 //! failed, and cannot close its idle connections after a failover.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
+use metrics::counter;
 use parking_lot::Mutex;
 use sqlx::{Connection, PgConnection};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, timeout},
 };
+use tracing::warn;
+use warren_core::limits::keyed_rate_limit::RateLimit;
 
 use super::{
-    ACQUIRE_TIMEOUT,
+    ACQUIRE_TIMEOUT, is_unavailable,
     postgres::{BackendKey, Connector, is_transient},
+    reword_tls_error,
+    work_counter::STORE_CONNECT_FAILURES_TOTAL,
 };
 use crate::{location::PostgresUrl, timeouts::PostgresTimeouts};
 
@@ -27,6 +32,8 @@ use crate::{location::PostgresUrl, timeouts::PostgresTimeouts};
 const MAX_CONNECTIONS: usize = 16;
 /// The other connections are left for reads, which work even while commits wait.
 const MAX_WRITERS: usize = 12;
+/// How often a failure to connect is logged. It repeats many times a second while it lasts.
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A pool that connects on first use. Clones share it.
 #[derive(Debug, Clone)]
@@ -43,6 +50,7 @@ struct Shared {
     /// Has a permit for each connection that may still be opened.
     vacancies: Arc<Semaphore>,
     writers: Arc<Semaphore>,
+    failure_log: Mutex<RateLimit<()>>,
     timeouts: PostgresTimeouts,
 }
 
@@ -72,6 +80,7 @@ impl ConnectionPool {
             returned: Semaphore::new(0),
             vacancies: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             writers: Arc::new(Semaphore::new(MAX_WRITERS)),
+            failure_log: Mutex::new(RateLimit::new(FAILURE_LOG_INTERVAL, 1)),
             timeouts: PostgresTimeouts::DEFAULT,
         })))
     }
@@ -178,23 +187,33 @@ impl ConnectionPool {
         let connector = &self.0.connector;
         let opened = timeout(ACQUIRE_TIMEOUT, Box::pin(connector.open())).await;
 
-        match opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
-            Ok((connection, key)) => Ok(Some(self.lend(OpenConnection {
-                connection,
-                opened_at: Instant::now(),
-                returned_at: Instant::now(),
-                _key: key,
-                _vacancy: vacancy,
-            }))),
-            // Poolers have their own ways to say that they are full. Whatever the error is, a
-            // connection that is in use may be returned in time.
-            Err(error) if is_transient(&error) || connector.has_connections() => {
-                // Keeping the vacancy meanwhile limits the rate of attempts.
-                sleep(self.0.timeouts.connect_retry_delay).await;
-                Ok(None)
+        let error = match opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
+            Ok((connection, key)) => {
+                return Ok(Some(self.lend(OpenConnection {
+                    connection,
+                    opened_at: Instant::now(),
+                    returned_at: Instant::now(),
+                    _key: key,
+                    _vacancy: vacancy,
+                })));
             }
-            Err(error) => Err(error),
+            Err(error) => error,
+        };
+
+        counter!(STORE_CONNECT_FAILURES_TOTAL).increment(1);
+        let Some(delay) = retry_delay(&error, connector.has_connections(), &self.0.timeouts) else {
+            return Err(error);
+        };
+
+        // No request reports this error. It either gets another connection or times out.
+        let now = Instant::now().into_std();
+        if self.0.failure_log.lock().admit((), now) {
+            warn!(error = %reword_tls_error(error), "failed to open a store connection");
         }
+
+        // Keeping the vacancy meanwhile limits the rate of attempts.
+        sleep(delay).await;
+        Ok(None)
     }
 
     fn lend(&self, open: OpenConnection) -> PooledConnection {
@@ -203,6 +222,28 @@ impl ConnectionPool {
             pool: self.clone(),
         }
     }
+}
+
+/// Returns how long to wait after a failure to connect, or `None` if the request should fail.
+fn retry_delay(
+    error: &sqlx::Error,
+    has_connections: bool,
+    timeouts: &PostgresTimeouts,
+) -> Option<Duration> {
+    if is_transient(error) {
+        return Some(timeouts.connect_retry_delay);
+    }
+    // Whatever the error is, a connection that is in use may be returned in time.
+    if !has_connections {
+        return None;
+    }
+
+    // Poolers have their own ways to say that they are full.
+    if is_unavailable(error) {
+        return Some(timeouts.connect_retry_delay);
+    }
+    // A rejected login lasts until someone acts, as when the password has changed before its file.
+    Some(timeouts.login_retry_delay)
 }
 
 impl PooledConnection {
@@ -230,5 +271,25 @@ impl Drop for PooledConnection {
         open.returned_at = Instant::now();
         pool.idle.lock().push(open);
         pool.returned.add_permits(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_that_pass_by_themselves_are_retried_soon() {
+        let timeouts = PostgresTimeouts::DEFAULT;
+        let soon = Some(timeouts.connect_retry_delay);
+        let later = Some(timeouts.login_retry_delay);
+        let delays = |error| [true, false].map(|has| retry_delay(&error, has, &timeouts));
+
+        let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
+        assert_eq!(delays(refused.into()), [soon, soon]);
+        let no_primary = io::Error::other("no host accepts writes");
+        assert_eq!(delays(no_primary.into()), [soon, None]);
+        let no_password = sqlx::Error::Configuration("failed to read the store password".into());
+        assert_eq!(delays(no_password), [later, None]);
     }
 }

@@ -13,6 +13,8 @@ pub const STORE_STATEMENTS_TOTAL: &str = "warren_gateway_store_statements_total"
 pub const STORE_ROWS_TOTAL: &str = "warren_gateway_store_rows_total";
 /// Name of the metric that counts the statements that failed.
 pub const STORE_ERRORS_TOTAL: &str = "warren_gateway_store_errors_total";
+/// Name of the metric that counts the failed attempts to open a connection to PostgreSQL.
+pub const STORE_CONNECT_FAILURES_TOTAL: &str = "warren_gateway_store_connect_failures_total";
 
 /// The work that one [`Store`](crate::Store) has sent to its database since it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use warren_core::message_formatting::error_chain;
 use warren_testkit::PgBouncer;
 
 use super::*;
+use crate::captured_log::CapturedLog;
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
@@ -156,6 +157,40 @@ async fn requests_share_the_connections_that_a_full_server_grants() {
         let error = store.settings().get("k").await.unwrap_err();
         assert!(matches!(error, StoreError::Unavailable { .. }), "{error:?}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn rejected_login_is_logged_once_while_open_connections_serve_requests() {
+    let server = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let store = open_as_limited_role(&server, 1).await;
+    let database = &store.database;
+    database.close_idle_connections().await;
+    let only = database.acquire("test").await.unwrap();
+    server.sql("ALTER ROLE limited NOLOGIN");
+
+    let log = CapturedLog::start("warn");
+    let count_lines = || log.text().matches("not permitted to log in").count();
+    let return_after_rejection = async {
+        let logged = async {
+            while count_lines() == 0 {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let logged = tokio::time::timeout(Duration::from_secs(60), logged).await;
+        logged.expect("the rejection is logged");
+        drop(only);
+    };
+    tokio::join!(
+        assert_reads_succeed_together(&store),
+        return_after_rejection
+    );
+    assert_eq!(count_lines(), 1);
+
+    // Without any connection, the request itself reports the reason.
+    database.close_idle_connections().await;
+    let error = error_chain(&store.settings().get("k").await.unwrap_err());
+    assert!(error.contains("not permitted to log in"), "{error}");
 }
 
 #[tokio::test]
