@@ -430,7 +430,7 @@ impl PortBinder {
         rules: PortRules,
     ) -> Result<Listener, IngressError> {
         if let Some(port) = self.allocator.previous_port(owner, host)
-            && !self.allocator.may_be_lost(port)
+            && !self.may_have_unknown_owner((host, port).into())
             && let Ok(socket) = self.bind_exact(owner, (host, port).into(), rules)
         {
             return Ok(socket);
@@ -438,7 +438,7 @@ impl PortBinder {
 
         while let Some(port) = self.next_candidate(host) {
             let address = SocketAddr::new(host, port);
-            if self.allocator.may_be_lost(port) || self.ingress.is_bound_by_predecessor(address) {
+            if self.may_have_unknown_owner(address) {
                 continue;
             }
             match self.bind_exact(owner, address, rules) {
@@ -458,6 +458,12 @@ impl PortBinder {
         }
         let PortRange { low, high } = self.ingress.range;
         Err(IngressError::NoFreePort { low, high })
+    }
+
+    /// Returns whether `address` may belong to a change that a restore has lost, or that this
+    /// process has yet to read.
+    fn may_have_unknown_owner(&self, address: SocketAddr) -> bool {
+        self.allocator.may_be_lost(address.port()) || self.ingress.is_bound_by_predecessor(address)
     }
 
     /// Returns the next port on `host` that has not been tried yet.

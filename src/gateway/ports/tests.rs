@@ -294,6 +294,26 @@ async fn inherited_port_is_kept_for_the_resource_that_has_it() {
 }
 
 #[tokio::test]
+async fn inherited_port_is_not_given_back_to_its_previous_resource() {
+    let port = 21_902;
+    let mut fixture = IngressFixture::new(PortRange {
+        low: port,
+        high: port,
+    })
+    .await;
+    fixture.listen("db", ":0").await.unwrap();
+    let deletion = vec![Setting::Resource(name("db"), None)];
+    fixture.commit(deletion, REQUIRED).await.unwrap();
+    fixture.inherit(bind_in_old_process(port).0).await;
+
+    let refused = fixture.listen("db", ":0").await;
+    assert_eq!(refused.unwrap_err().reason(), "no_port_available");
+
+    fixture.ingress.table.close_unclaimed();
+    assert_eq!(fixture.listen("db", ":0").await.unwrap().port(), port);
+}
+
+#[tokio::test]
 async fn inherited_port_is_not_leased_until_it_has_been_closed() {
     let (socket, range) = bind_in_old_process(21_901);
     let fixture = IngressFixture::with_config(IngressConfig {
