@@ -259,7 +259,7 @@ async fn fetch_text(connection: &mut PgConnection, query: &'static str) -> sqlx:
         .try_get(0_usize)
 }
 
-fn timeout_error(limit: Duration) -> sqlx::Error {
+pub(super) fn timeout_error(limit: Duration) -> sqlx::Error {
     let message = format!("connection timed out after {}s", limit.as_secs());
     sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, message))
 }

@@ -22,7 +22,7 @@ use warren_core::limits::keyed_rate_limit::RateLimit;
 
 use super::{
     ACQUIRE_TIMEOUT, is_unavailable,
-    postgres::{BackendKey, Connector, is_transient},
+    postgres::{BackendKey, Connector, is_transient, timeout_error},
     reword_tls_error,
     work_counter::STORE_CONNECT_FAILURES_TOTAL,
 };
@@ -187,7 +187,7 @@ impl ConnectionPool {
         let connector = &self.0.connector;
         let opened = timeout(ACQUIRE_TIMEOUT, Box::pin(connector.open())).await;
 
-        let error = match opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
+        let error = match opened.unwrap_or_else(|_| Err(timeout_error(ACQUIRE_TIMEOUT))) {
             Ok((connection, key)) => {
                 return Ok(Some(self.lend(OpenConnection {
                     connection,
@@ -289,6 +289,7 @@ mod tests {
         assert_eq!(delays(refused.into()), [soon, soon]);
         let no_primary = io::Error::other("no host accepts writes");
         assert_eq!(delays(no_primary.into()), [soon, None]);
+        assert_eq!(delays(timeout_error(ACQUIRE_TIMEOUT)), [soon, None]);
         let no_password = sqlx::Error::Configuration("failed to read the store password".into());
         assert_eq!(delays(no_password), [later, None]);
     }
