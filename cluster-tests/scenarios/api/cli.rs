@@ -176,7 +176,7 @@ fn not_found_errors_name_the_missing_object() {
 
 /// A bash script that prints the tab completions for the command line in `LINE_TYPED`.
 const COMPLETION_SCRIPT: &str = r#"
-PATH=${WARREN%/*}:$PATH
+warren() { "$WARREN" "$@"; }
 source <(warren completion bash)
 COMP_WORDS=($LINE_TYPED)
 COMP_CWORD=$((${#COMP_WORDS[@]} - 1))

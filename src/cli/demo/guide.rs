@@ -134,8 +134,8 @@ fn has_proxy() -> bool {
         .any(|name| env::var_os(name).is_some_and(|url| !url.is_empty()))
 }
 
-/// Returns a shell script that points the CLI at the demo's gateway. It also adds this binary's
-/// directory to `PATH`, since `cargo run` does not install it.
+/// Returns a shell script that points the CLI at the demo's gateway. It also makes `warren` run
+/// this binary, which may not be installed, and may still have the name of its download.
 fn env_script(gateway: &DemoGateway) -> String {
     let mut script = format!(
         "unset WARREN_CONTEXT\nexport WARREN_API={}\nexport WARREN_TOKEN={}\nexport WARREN_CA={}\n",
@@ -147,13 +147,9 @@ fn env_script(gateway: &DemoGateway) -> String {
     if has_proxy() {
         script += "export WARREN_PROXY=none\n";
     }
-    if let Ok(binary) = env::current_exe()
-        && let Some(directory) = binary.parent()
-    {
-        script += &format!(
-            "export PATH={}:\"$PATH\"\n",
-            shell_quote(&directory.display().to_string())
-        );
+    if let Ok(binary) = env::current_exe() {
+        let binary = shell_quote(&binary.display().to_string());
+        script += &format!("warren() {{ {binary} \"$@\"; }}\n");
     }
 
     script
