@@ -4,7 +4,9 @@
 use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use serde_json::Value;
-use warren_testkit::{FakeClock, GROUP, Site, caller, eventually, http, poll_until, target};
+use warren_testkit::{
+    FakeClock, GROUP, Site, caller, eventually, http, poll_until, target, warren_in,
+};
 
 use crate::{
     availability::two_agents::ConfigWriter, recovery::config_restore::wait_for_port_in_agents_file,
@@ -175,8 +177,7 @@ fn expired_certificate_is_renewed_within_grace_period_or_after_approval() {
     site.kill_gateway();
     clock.set_offset(-50 * DAY_S);
     for step in ["begin", "force-finish"] {
-        let mut rotate = site.cli();
-        rotate.envs(clock.launch_env().variables());
+        let mut rotate = warren_in(&clock.launch_env());
         rotate
             .args(["gateway", "--rotate-ca", step, "--data-dir"])
             .arg(site.path("gateway/data"));

@@ -38,11 +38,6 @@ impl LaunchEnv {
         self.with_env(PIN_GATEWAYS_VARIABLE, "false")
     }
 
-    /// Returns the environment variables, for a command that a test runs itself.
-    pub fn variables(self) -> Vec<(String, String)> {
-        self.env
-    }
-
     /// Makes processes listen on `0.0.0.0`.
     pub fn listen_on_all_addresses(self) -> Self {
         Self {
