@@ -3,10 +3,10 @@
 use warren_cluster_tests::faults;
 use warren_testkit::load;
 
-/// Defines one test for each `name = row number` pair.
+/// Defines one test for each `name = row number` pair. A weight may follow the name.
 macro_rules! rows {
-    ($($(#[$attribute:meta])* $name:ident = $number:literal,)*) => {
-        $(#[test]
+    ($($(#[$attribute:meta])* $name:ident $(($weight:ident))? = $number:literal,)*) => {
+        $(#[test $(($weight))?]
         $(#[$attribute])*
         fn $name() {
             let case = faults::find_case($number).unwrap();
@@ -23,8 +23,9 @@ rows! {
     #[ignore = "needs root, iproute2 and nftables"]
     all_three_members_are_partitioned = 5,
     leader_is_paused = 7,
+    // This allows no election, and other scenarios can stall the leader for long enough to cause one.
     #[ignore = "needs libfaketime"]
-    clock_jumps = 8,
+    clock_jumps(alone) = 8,
     #[ignore = "needs root and iproute2"]
     disk_is_full = 9,
     #[ignore = "needs root and strace"]
