@@ -114,11 +114,6 @@ pub(crate) fn run_command(args: &FleetArgs) -> ExitCode {
         .fold(0.0, f64::max);
     let open = users::count_open_sessions(&site);
     let loss = 1.0 - with_console / baseline;
-    println!("calls: p99 {slowest:.0} ms at most; the gateway counts {open} open sessions");
-    println!(
-        "opens: {baseline:.0} a second alone, {with_console:.0} with the console; they lose {:.1} %",
-        loss * 100.0
-    );
     users::measure_page_loads(
         &site,
         &[
@@ -130,14 +125,23 @@ pub(crate) fn run_command(args: &FleetArgs) -> ExitCode {
             ("audit", "audit"),
         ],
     );
-    let has_size = held.min(open) >= args.sessions
-        && baseline >= f64::from(args.opens) * (1.0 - MAX_OPEN_RATE_LOSS);
-    let is_met = has_size && slowest <= MAX_CALL_P99_MS && loss <= MAX_OPEN_RATE_LOSS;
-    println!(
-        "size, calls and opens: {}",
-        if is_met { "met" } else { "NOT met" }
+    assert!(
+        held.min(open) >= args.sessions,
+        "{held} sessions were opened, and {open} are still open"
     );
-    ExitCode::from(u8::from(!is_met))
+
+    let wanted = f64::from(args.opens) * (1.0 - MAX_OPEN_RATE_LOSS);
+    println!(
+        "Callers opened {baseline:.0} sessions per second (goal: {wanted:.0}), and {:.1}% fewer \
+         with the console (goal: {:.0}%). The slowest call's p99 was {slowest:.0} ms (goal: \
+         {MAX_CALL_P99_MS} ms).",
+        loss * 100.0,
+        MAX_OPEN_RATE_LOSS * 100.0
+    );
+    if baseline < wanted || loss > MAX_OPEN_RATE_LOSS || slowest > MAX_CALL_P99_MS {
+        return ExitCode::from(crate::MISSED_GOAL);
+    }
+    ExitCode::SUCCESS
 }
 
 /// Returns session opens per second without and with console load. The two are measured

@@ -90,10 +90,14 @@ pub(crate) fn run_command(args: &ScalingArgs) -> ExitCode {
 
     let ratios = [0, 1].map(|load| shared[load] / single[load]);
     println!(
-        "busiest of {} gateways, against one: {:.2} idle, {:.2} with sessions",
+        "The busiest of {} gateways used {:.2} times the idle CPU time of one (goal: \
+         {MAX_CPU_RATIO}), and {:.2} times with sessions.",
         args.gateways, ratios[0], ratios[1]
     );
-    ExitCode::from(u8::from(ratios[0] > MAX_CPU_RATIO))
+    if ratios[0] > MAX_CPU_RATIO {
+        return ExitCode::from(crate::MISSED_GOAL);
+    }
+    ExitCode::SUCCESS
 }
 
 /// Returns the results of `create` for the numbers below `count`, in order.

@@ -27,6 +27,10 @@ mod sftp;
 mod slow_reader;
 mod thundering_herd;
 
+/// The exit code of a run in which everything worked, but a figure missed its goal. The run's last
+/// line gives the figures, and `.ci/release-check` copies it to the record.
+const MISSED_GOAL: u8 = 3;
+
 const TESTS: [(&str, fn()); 10] = [
     ("lease_closing", leases::closing::run_benchmark),
     ("distant_store", leases::distant_store::run_benchmark),
