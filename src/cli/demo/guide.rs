@@ -1,6 +1,10 @@
 //! Instructions for trying out the running demo.
 
-use std::{env, fs, net::IpAddr, path::PathBuf};
+use std::{
+    env, fs, io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context;
 use serde::Serialize;
@@ -11,7 +15,7 @@ use warren_terminal::files::shell_quote;
 use super::{
     RESTART_DELAY,
     cluster::{AGENTS, DemoCluster, DemoEndpoint, DemoGateway, GROUP},
-    process::kill_command,
+    process::{kill_command, link_binary},
 };
 
 const PROXY_VARIABLES: [&str; 6] = [
@@ -50,8 +54,9 @@ impl DemoGuide {
         endpoints: Vec<DemoEndpoint>,
     ) -> anyhow::Result<Self> {
         let gateway = demo.gateway.clone();
-        let env_file = demo.processes.directory().join("env");
-        fs::write(&env_file, env_script(&gateway))
+        let directory = demo.processes.directory();
+        let env_file = directory.join("env");
+        fs::write(&env_file, env_script(&gateway, directory))
             .with_context(|| format!("failed to write {}", env_file.display()))?;
 
         let token = resolve_token(&format!("@{}", gateway.token.display()))?;
@@ -134,9 +139,9 @@ fn has_proxy() -> bool {
         .any(|name| env::var_os(name).is_some_and(|url| !url.is_empty()))
 }
 
-/// Returns a shell script that points the CLI at the demo's gateway. It also makes `warren` run
-/// this binary, which may not be installed, and may still have the name of its download.
-fn env_script(gateway: &DemoGateway) -> String {
+/// Returns a shell script that points the CLI at the demo's gateway. It also adds this binary to
+/// `PATH`, since `cargo run` does not install it.
+fn env_script(gateway: &DemoGateway, demo_directory: &Path) -> String {
     let mut script = format!(
         "unset WARREN_CONTEXT\nexport WARREN_API={}\nexport WARREN_TOKEN={}\nexport WARREN_CA={}\n",
         shell_quote(&gateway.url),
@@ -147,12 +152,31 @@ fn env_script(gateway: &DemoGateway) -> String {
     if has_proxy() {
         script += "export WARREN_PROXY=none\n";
     }
-    if let Ok(binary) = env::current_exe() {
-        let binary = shell_quote(&binary.display().to_string());
-        script += &format!("warren() {{ {binary} \"$@\"; }}\n");
+    if let Ok(binary) = env::current_exe()
+        && let Ok(directory) = provide_warren_command(&binary, demo_directory)
+    {
+        script += &format!(
+            "export PATH={}:\"$PATH\"\n",
+            shell_quote(&directory.display().to_string())
+        );
     }
 
     script
+}
+
+/// Returns a directory in which `binary` is called `warren`. A downloaded binary has another name,
+/// and so gets a link in the demo's directory.
+fn provide_warren_command(binary: &Path, demo_directory: &Path) -> io::Result<PathBuf> {
+    let name = format!("warren{}", env::consts::EXE_SUFFIX);
+    // Shells remember where they found a command, and a link disappears with the demo.
+    if binary.ends_with(&name) {
+        return Ok(binary.parent().unwrap_or(binary).to_owned());
+    }
+
+    let directory = demo_directory.join("bin");
+    fs::create_dir(&directory)?;
+    link_binary(binary, &directory.join(name))?;
+    Ok(directory)
 }
 
 /// A client command for the endpoint at `listen`, guessed from the target's port.
@@ -213,6 +237,18 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn binary_with_another_name_is_linked_as_warren() {
+        let demo = tempfile::tempdir().unwrap();
+        let provide = |binary| provide_warren_command(Path::new(binary), demo.path()).unwrap();
+        assert_eq!(provide("/opt/warren"), Path::new("/opt"));
+
+        let download = "/opt/warren-0.1.0-linux-x86_64";
+        let link = provide(download).join("warren");
+        assert_eq!(fs::read_link(link).unwrap(), Path::new(download));
     }
 
     #[test]

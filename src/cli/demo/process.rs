@@ -23,7 +23,7 @@ use warren_terminal::{files::if_exists, ready_file};
 #[cfg_attr(windows, path = "process/windows.rs")]
 mod system;
 
-pub(super) use system::kill_command;
+pub(super) use system::{kill_command, link_binary};
 
 /// How many log lines are shown when a process exits unexpectedly.
 const LOG_LINES: usize = 15;

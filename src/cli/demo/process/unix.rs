@@ -1,6 +1,11 @@
 //! Child process handling on Unix.
 
-use std::{os::unix::process::ExitStatusExt, path::PathBuf, process::ExitStatus};
+use std::{
+    io,
+    os::unix::{fs::symlink, process::ExitStatusExt},
+    path::{Path, PathBuf},
+    process::ExitStatus,
+};
 
 use anyhow::Context;
 use rustix::process::Signal;
@@ -28,4 +33,8 @@ pub(super) fn current_binary() -> anyhow::Result<PathBuf> {
     } else {
         PathBuf::from("/proc/self/exe")
     })
+}
+
+pub(crate) fn link_binary(binary: &Path, link: &Path) -> io::Result<()> {
+    symlink(binary, link)
 }

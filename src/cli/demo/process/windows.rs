@@ -1,6 +1,10 @@
 //! Child process handling on Windows.
 
-use std::{path::PathBuf, process::ExitStatus};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    process::ExitStatus,
+};
 
 use anyhow::Context;
 use tokio::process::Command;
@@ -23,4 +27,9 @@ pub(super) fn was_killed(status: ExitStatus) -> bool {
 
 pub(super) fn current_binary() -> anyhow::Result<PathBuf> {
     std::env::current_exe().context("failed to locate the warren binary")
+}
+
+/// Makes a copy, because a symbolic link needs a privilege.
+pub(crate) fn link_binary(binary: &Path, link: &Path) -> io::Result<()> {
+    fs::copy(binary, link).map(drop)
 }
