@@ -97,6 +97,7 @@ impl SessionGenerator {
         println!(
             "opens {name}: {rate:.0} a second for {elapsed:.0?}, {latencies}, {failed} failed"
         );
+        assert_eq!(failed, 0, "sessions have failed");
         rate
     }
 }
