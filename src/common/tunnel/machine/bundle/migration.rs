@@ -230,7 +230,7 @@ impl Bundle {
         if let Some((&key, _)) = abandoned {
             self.close_tunnel(key, CloseReason::ConnectionLost, ABANDONED_BY_PEER, now);
         } else if self.role == TunnelRole::Gateway
-            && !self.abandoned.has_ended(connection_seq)
+            && !self.abandoned.may_have_ended(connection_seq)
             && let Some(tunnel) = self.tunnels.get_mut(&sender)
         {
             // A bundle is dropped with its last session, so the tunnel may belong to an earlier

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     frame::{CloseReason, OpenResult, ResetReason},
-    machine::{Bundle, Config, Liveness, RecvOutcome, TunnelEvent, TunnelRole},
+    machine::{Bundle, Config, Liveness, RecvOutcome, Tunnel, TunnelEvent, TunnelRole},
 };
 
 const MS: Duration = Duration::from_millis(1);
@@ -399,6 +399,32 @@ fn lost_abandon_is_repeated_on_next_tunnel() {
     net.send(GATEWAY, 1, 0, REQUEST_LEN);
     net.run_until_idle();
     assert_eq!(net.read(AGENT, 1).len(), REQUEST_LEN);
+}
+
+#[test]
+fn tunnel_that_has_outlived_many_others_is_abandoned_like_any() {
+    for noticing in SIDES {
+        let mut net = default_network();
+        let oldest = net.connect(0);
+        net.open_and_accept(oldest, 1);
+        for _ in 0..100 {
+            let flapping = net.connect(1);
+            net.disconnect(flapping);
+        }
+        let spare = net.connect(1);
+
+        let mut detected_after = [None; 2];
+        detected_after[noticing] = Some(Duration::ZERO);
+        net.break_link(oldest, detected_after);
+        net.run_until_idle();
+
+        for side in SIDES {
+            let bundle = &net.hosts[side].bundle;
+            assert_eq!(bundle.tunnel_of(1), net.key(side, spare));
+            let is_open = |(_, tunnel): &(_, &Tunnel)| !tunnel.is_ended();
+            assert_eq!(bundle.tunnels().filter(is_open).count(), 1);
+        }
+    }
 }
 
 #[test]
