@@ -21,7 +21,7 @@ pub(super) struct AbandonedTunnels {
     ended: VecDeque<EndedTunnel>,
     has_forgotten_tunnels: bool,
     /// Tunnels that the peer has abandoned. Only those that have not joined this bundle yet matter,
-    /// and they have the highest numbers.
+    /// and they were dialed recently, so the lowest number is forgotten first.
     abandoned_by_peer: BTreeSet<u64>,
 }
 
