@@ -4,8 +4,8 @@
 //! speed and on what else it does. A scenario therefore starts only while the CPUs have time to
 //! spare. Slots bound the load for the case that all of them get busy at once.
 
-/// This many slots are used however busy the machine is.
-const MIN_SLOTS: usize = 4;
+/// This many slots are used however busy the machine is. More would overload a slow one.
+const MIN_SLOTS: usize = 2;
 const MAX_SLOTS_PER_CPU: usize = 7;
 /// Each scenario holds a block of ports. See `warren_testkit::ports`.
 const MAX_SLOTS: usize = 24;
@@ -59,7 +59,7 @@ impl<T> Schedule<T> {
     /// Returns a scenario that may start now, and counts it as running.
     pub(super) fn start_next(&mut self) -> Option<T> {
         // Other programs may never leave time to spare, and the suite must still finish.
-        let is_below_minimum = self.count_slots(&self.running) < MIN_SLOTS.min(2 * self.cpus);
+        let is_below_minimum = self.count_slots(&self.running) < MIN_SLOTS;
         if !is_below_minimum && !self.has_spare_time {
             return None;
         }
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn busy_machine_runs_the_minimum_and_spare_time_admits_one_more() {
         let mut schedule = schedule(&[Light; 30], usize::MAX);
-        assert_eq!(start_at(&mut schedule, 0.0).len(), 4);
+        assert_eq!(start_at(&mut schedule, 0.0).len(), 2);
         assert_eq!(start_at(&mut schedule, 0.1).len(), 0);
         assert_eq!(start_at(&mut schedule, 0.9).len(), 1);
     }
@@ -130,13 +130,14 @@ mod tests {
     #[test]
     fn busy_machine_with_many_cpus_runs_no_more() {
         let mut schedule = Schedule::new([(Light, Light); 30], 64, usize::MAX);
-        assert_eq!(start_at(&mut schedule, 0.0).len(), 4);
+        assert_eq!(start_at(&mut schedule, 0.0).len(), 2);
     }
 
     #[test]
     fn light_scenarios_get_only_the_time_that_heavy_ones_leave() {
         let mut schedule = schedule(&[Light, Heavy, Light, Heavy], usize::MAX);
-        assert_eq!(start_at(&mut schedule, 0.0), [Heavy; 2]);
+        assert_eq!(start_at(&mut schedule, 0.0), [Heavy]);
+        assert_eq!(start_at(&mut schedule, 0.9), [Heavy]);
         assert_eq!(start_at(&mut schedule, 0.9), [Light]);
     }
 

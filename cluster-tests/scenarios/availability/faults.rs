@@ -33,8 +33,8 @@ rows! {
     member_restarts_at_same_address = 14,
     members_swap_addresses = 16,
     #[ignore = "needs root, iproute2 and nftables"]
-    target_is_unreachable_from_one_agent = 31,
+    target_is_unreachable_from_one_agent(heavy) = 31,
     agent_is_revoked = 37,
     members_restart_in_quick_succession = 41,
-    group_grows_to_five_and_shrinks_to_three = 42,
+    group_grows_to_five_and_shrinks_to_three(heavy) = 42,
 }

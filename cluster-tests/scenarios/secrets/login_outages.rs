@@ -162,6 +162,8 @@ fn pause_length(text: &str) -> Option<i64> {
 }
 
 /// Has `server` reject the password briefly with one, three and five agents, and then for good.
+///
+/// The counts are exact only if no agent stalls, because agents wait half a second for each other.
 fn assert_outage_is_short_and_account_is_safe(server: &impl Server) {
     let mut site = Site::builder().start();
     grow(&mut site, 1, "");
@@ -248,13 +250,13 @@ fn start_postgres() -> Postgres {
     database
 }
 
-#[test(heavy)]
+#[test(alone)]
 #[ignore = "needs PostgreSQL"]
 fn postgres_outage_is_short_and_its_account_is_safe() {
     assert_outage_is_short_and_account_is_safe(&start_postgres());
 }
 
-#[test(heavy)]
+#[test(alone)]
 #[ignore = "needs MariaDB"]
 fn mariadb_outage_is_short_and_its_account_is_safe() {
     let database = MariaDb::start();
@@ -262,7 +264,7 @@ fn mariadb_outage_is_short_and_its_account_is_safe() {
     assert_outage_is_short_and_account_is_safe(&database);
 }
 
-#[test(heavy)]
+#[test(alone)]
 #[ignore = "needs OpenLDAP"]
 fn directory_outage_is_short_and_its_account_is_safe() {
     let slapd = Slapd::start();
