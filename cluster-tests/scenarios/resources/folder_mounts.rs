@@ -205,6 +205,8 @@ fn read_only_share_is_missed_until_the_site_accepts_another_directory() {
         share.sync().then_some(())
     });
 
+    // Status trusts a session over a health check that has been failing for longer.
+    share.wait_for_healthy_agents(1);
     share.unmount(0);
     let message = share.wait_for_condition("wrong_folder");
     assert!(
