@@ -109,6 +109,7 @@ impl Cluster {
             }
             _ => {}
         }
+        self.ledger.entries[entry].injected = uptime();
         entry
     }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::cluster::{BlockedDirections, Fault};
 
-/// Tolerance around a fault's recorded times, because injecting it is not instantaneous.
-const TOLERANCE: Duration = Duration::from_millis(200);
+/// Tolerance around a fault's recorded times, because its effects take time to cross the link.
+pub(super) const TOLERANCE: Duration = Duration::from_millis(200);
 /// A silent member gets no new session after 4 s, plus the interval of that check.
 const SUSPECT_TIMEOUT: Duration = Duration::from_millis(5_500);
 /// A member that can send but not receive closes its tunnels after 8 s. Until then, the gateway
@@ -36,6 +36,9 @@ pub(crate) struct LedgerEntry {
     /// Agent ids of the affected members.
     pub(crate) members: Vec<String>,
     pub(crate) from: Duration,
+    /// When the injection was complete. Killing a process can take most of a second on a busy
+    /// machine, and its connections stay open until then.
+    pub(crate) injected: Duration,
     /// `None` while it lasts.
     pub(crate) until: Option<Duration>,
     /// From this time on, the fault must fail no new open. A fault case sets this to replace the
@@ -72,6 +75,7 @@ impl FaultLedger {
             fault,
             members,
             from: at,
+            injected: at,
             until: None,
             noticed: None,
         });
@@ -130,21 +134,21 @@ impl FaultLedger {
                 // Data was in flight when the member died. It may have reached the target, so the
                 // gateway cannot retry on another member.
                 fault if fault.kills_members() => {
-                    entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE)
+                    entry.affects(member) && overlaps(entry.from, entry.injected + TOLERANCE)
                 }
                 // The open was in progress when the member was stopped, and was not finished within
                 // the drain time. The member refuses later opens.
                 Fault::Terminate => {
                     entry.affects(member)
-                        && started <= entry.from + TOLERANCE
-                        && overlaps(entry.from, entry.from + DRAIN_TIMEOUT + TOLERANCE)
+                        && started <= entry.injected + TOLERANCE
+                        && overlaps(entry.from, entry.injected + DRAIN_TIMEOUT + TOLERANCE)
                 }
                 // Opens can fail until the gateway detects the silence, including those already in
                 // progress.
                 Fault::Freeze | Fault::BlackHole(_) | Fault::Isolate => {
                     let one_way =
                         matches!(entry.fault, Fault::BlackHole(BlockedDirections::ToAgent));
-                    let noticed = entry.from
+                    let noticed = entry.injected
                         + if one_way {
                             DEAD_TUNNEL_TIMEOUT
                         } else {
@@ -155,7 +159,7 @@ impl FaultLedger {
                 // The response to an open in progress arrives only after the reconnect, which may
                 // be too late.
                 Fault::Refuse => {
-                    entry.affects(member) && overlaps(entry.from, entry.from + TOLERANCE)
+                    entry.affects(member) && overlaps(entry.from, entry.injected + TOLERANCE)
                 }
                 _ => false,
             })
@@ -184,7 +188,7 @@ impl FaultLedger {
         revoked
             || self.entries.iter().any(|entry| match entry.fault {
                 fault if fault.restarts_gateway() => {
-                    within(entry.from, entry.from + DRAIN_TIMEOUT + SUSPECT_TIMEOUT)
+                    within(entry.from, entry.injected + DRAIN_TIMEOUT + SUSPECT_TIMEOUT)
                 }
                 Fault::Duplicate => {
                     entry.affects(member) && within(entry.from, entry.end_time() + RESUME_TIMEOUT)
@@ -200,7 +204,7 @@ impl FaultLedger {
                         && !self.outage_duration(member, at).is_zero()
                 }
                 fault if fault.stops_members() => {
-                    entry.affects(member) && within(entry.from, entry.from + RESUME_TIMEOUT)
+                    entry.affects(member) && within(entry.from, entry.injected + RESUME_TIMEOUT)
                 }
                 _ => false,
             })
@@ -290,6 +294,14 @@ mod tests {
         assert!(!open(ledger, "b", 9, 11));
         assert!(loss(ledger, "a", 40) && !loss(ledger, "a", 60));
         assert!(!loss(ledger, "b", 11) && !loss(ledger, "a", 9));
+    }
+
+    #[test]
+    fn slow_kill_explains_opens_until_the_victim_is_dead() {
+        let ledger = &mut ledger(Fault::LoseQuorum, 10, 15);
+        ledger.entries[0].injected = secs(11);
+        assert!(open(ledger, "a", 11, 17) && !open(ledger, "b", 11, 17));
+        assert!(!open(ledger, "a", 12, 18));
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let during_outage = |entry: &&CallRecord| {
         outages
             .iter()
-            .any(|outage| entry.invoked > outage.from && entry.returned < outage.end_time())
+            .any(|outage| entry.invoked > outage.injected && entry.returned < outage.end_time())
     };
     let calls: Vec<_> = evidence
         .history
@@ -29,16 +29,10 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         .iter()
         .filter(during_outage)
         .collect();
-    // The fault is recorded before the first kill, so the group may still commit edits for a
-    // moment.
-    const KILL_TIME: std::time::Duration = std::time::Duration::from_millis(500);
-    let decided = calls.iter().filter(|entry| {
-        let after_kills = outages.iter().any(|outage| {
-            entry.invoked > outage.from + KILL_TIME && entry.returned < outage.end_time()
-        });
-        // The gateway refuses a stale edit from its own store, which takes no quorum.
-        after_kills && matches!(entry.outcome, CallOutcome::Written { .. })
-    });
+    // The gateway refuses a stale edit from its own store, which takes no quorum.
+    let decided = calls
+        .iter()
+        .filter(|entry| matches!(entry.outcome, CallOutcome::Written { .. }));
     let violations = decided
         .map(|entry| format!("decided without a quorum: {entry:?}"))
         .collect();

@@ -192,6 +192,9 @@ fn edit_without_quorum_is_violation() {
     let mut evidence = evidence_with_fault(Fault::LoseQuorum, 10, 20);
     evidence.history.calls.push(write(12, 1));
     assert_violates(&evidence, "loss of quorum");
+    // The second victim was still alive.
+    evidence.ledger.entries[0].injected = secs(13);
+    assert_clean(&evidence);
 }
 
 #[test]

@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use warren_testkit::history::CallOutcome;
 
-use super::{Evidence, InvariantResult};
+use super::{Evidence, InvariantResult, ledger::TOLERANCE};
 use crate::cluster::Fault;
 
 /// Shorter faults may end before the group has reacted.
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
-/// A fault is recorded just before it takes effect, so earlier edits prove nothing.
-const INJECTION_TIME: Duration = Duration::from_millis(500);
 
 pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     let faults = evidence.ledger.entries.iter().filter(|entry| {
@@ -23,7 +21,7 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     for entry in faults {
         let edits = evidence.history.calls.iter().filter(|call| {
             matches!(call.outcome, CallOutcome::Written { .. })
-                && call.invoked > entry.from + INJECTION_TIME
+                && call.invoked > entry.injected + TOLERANCE
                 && call.returned < entry.end_time()
         });
         match edits.map(|call| call.returned - entry.from).min() {
