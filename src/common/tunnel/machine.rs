@@ -688,6 +688,12 @@ impl Tunnel {
         request: OpenRequest,
         now: Instant,
     ) -> Result<(), OpenRejection> {
+        if self.is_ended() {
+            return Err(OpenRejection::new(
+                OpenResult::TunnelLost,
+                "the tunnel is closed",
+            ));
+        }
         if self.role != TunnelRole::Gateway
             || id <= self.last_opened
             || self.phase != TunnelPhase::Ready

@@ -801,7 +801,7 @@ async fn open_is_not_sent_on_connection_closed_by_peer() {
     let error = timeout(SECOND, response).await.unwrap().unwrap_err();
     assert_eq!(
         error.result(),
-        Some(OpenResult::Internal),
+        Some(OpenResult::TunnelLost),
         "reported as a rejection: {error}"
     );
     assert_eq!(driving.await.unwrap().reason, CloseReason::ConnectionLost);

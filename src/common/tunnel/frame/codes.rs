@@ -93,6 +93,8 @@ open_codes! {
         /// The target closed the connection during the login, or a secret's source failed. Unlike
         /// after `LoginFailed`, a retry may succeed.
         LoginUnavailable = 14,
+        /// The tunnel ended before the request reached the agent, so the target has seen nothing.
+        TunnelLost = 15,
     }
 }
 

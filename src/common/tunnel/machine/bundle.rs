@@ -412,7 +412,7 @@ impl Bundle {
         now: Instant,
     ) -> Result<(), OpenRejection> {
         let closed = OpenRejection {
-            result: OpenResult::Internal,
+            result: OpenResult::TunnelLost,
             detail: "the tunnel is closed",
         };
         self.tunnels

@@ -623,10 +623,10 @@ impl Tunnel {
             (ResumeResult::NotReceived, Some(_)) => {
                 self.remove_session(session);
                 if !released {
-                    let detail = "the session request was lost when the tunnel closed".to_owned();
+                    let detail = "the session request did not arrive".to_owned();
                     self.events.push_back(TunnelEvent::Opened {
                         session,
-                        result: OpenResult::Internal,
+                        result: OpenResult::TunnelLost,
                         detail,
                     });
                 }

@@ -158,14 +158,17 @@ impl AttemptError {
     pub(super) fn is_agent_gone(&self) -> bool {
         matches!(
             self.failure().open_result(),
-            OpenResult::AgentTimeout | OpenResult::Draining
+            OpenResult::AgentTimeout | OpenResult::Draining | OpenResult::TunnelLost
         )
     }
 
     pub(super) fn is_agent_fault(&self) -> bool {
         match self {
             Self::Rejected { result, .. } => {
-                matches!(result, OpenResult::Busy | OpenResult::Internal)
+                matches!(
+                    result,
+                    OpenResult::Busy | OpenResult::Internal | OpenResult::TunnelLost
+                )
             }
             Self::TunnelLost { .. } | Self::Timeout { .. } => true,
             Self::RejectedAtPeer { .. } | Self::CallerDisconnected(_) => false,
@@ -221,6 +224,7 @@ fn describe_open_result(result: OpenResult, peer: &str) -> String {
         OpenResult::Refused => format!("connection failed on {peer}"),
         OpenResult::Timeout => format!("connection from {peer} to the target timed out"),
         OpenResult::AgentTimeout => format!("{peer} did not respond in time"),
+        OpenResult::TunnelLost => format!("lost the tunnel to {peer}"),
         OpenResult::DnsFailed => format!("DNS lookup failed on {peer}"),
         OpenResult::Denied => format!("access denied by {peer}"),
         OpenResult::Busy => format!("{peer} is at capacity"),

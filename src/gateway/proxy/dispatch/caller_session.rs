@@ -310,6 +310,8 @@ impl Dispatcher {
         let hop = match failure {
             // The gateway enforces this limit before any agent does.
             SessionFailure::AgentRejected(OpenResult::MaxSessions) => FailureHop::Gateway,
+            // The agent has never seen the session.
+            SessionFailure::AgentRejected(OpenResult::TunnelLost) => FailureHop::Gateway,
             SessionFailure::AgentRejected(_) => FailureHop::Agent,
             _ => FailureHop::Gateway,
         };

@@ -184,9 +184,10 @@ impl<'a> SessionForwarder<'a> {
                 ..
             }
             | AttemptError::Timeout { .. } => self.only_agent.is_some(),
-            AttemptError::Rejected { result, .. } => {
-                !matches!(result, R::Busy | R::Draining | R::Unknown | R::Other(_))
-            }
+            AttemptError::Rejected { result, .. } => !matches!(
+                result,
+                R::Busy | R::Draining | R::TunnelLost | R::Unknown | R::Other(_)
+            ),
             _ => false,
         }
     }

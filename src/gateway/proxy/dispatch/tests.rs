@@ -526,6 +526,23 @@ async fn no_retry_starts_after_the_retry_window() {
     assert_eq!(attempt_results(&record), ["timeout", "timeout"]);
 }
 
+/// Stands in for a tunnel that breaks, and whose replacement shows that the request never arrived.
+fn report_lost_request_late(incoming: IncomingSession) {
+    tokio::spawn(async move {
+        sleep(incoming.request().deadline).await;
+        incoming.reject(OpenResult::TunnelLost, "the session request did not arrive");
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_is_lost_with_its_tunnel_restarts_the_retry_window() {
+    let members = [report_lost_request_late as fn(IncomingSession); 3];
+    let (fixture, _members) = DispatchFixture::with_agents(&members).await;
+    let record = open_on_paused_clock(&fixture).await;
+    assert_eq!(attempt_results(&record), ["tunnel_lost"; 3]);
+    assert_eq!(record.outcome.as_str(), "tunnel_lost");
+}
+
 #[tokio::test(start_paused = true)]
 async fn caller_waits_for_an_agent_no_longer_than_the_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(3_600);

@@ -256,7 +256,9 @@ impl ClientTunnel {
             };
 
             let may_retry = match &error {
-                OpenError::Rejected { result, .. } => *result == OpenResult::Draining,
+                OpenError::Rejected { result, .. } => {
+                    matches!(result, OpenResult::Draining | OpenResult::TunnelLost)
+                }
                 OpenError::TunnelLost(_) | OpenError::Reset(_) => is_replayable(&early),
             };
             if !may_retry || attempt == MAX_OPEN_ATTEMPTS {

@@ -82,9 +82,8 @@ impl Bundle {
                 if !parked.entry.released {
                     self.events.push_back(TunnelEvent::Opened {
                         session: id,
-                        result: OpenResult::Internal,
-                        detail: "the tunnel was lost before the session request was sent"
-                            .to_owned(),
+                        result: OpenResult::TunnelLost,
+                        detail: "the session request was not sent".to_owned(),
                     });
                 }
             } else if !can_move_now && parked.is_pending_open_without_data() {

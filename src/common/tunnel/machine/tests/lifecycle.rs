@@ -150,6 +150,15 @@ fn every_rejection_code_reaches_gateway() {
 }
 
 #[test]
+fn open_on_ended_tunnel_is_not_an_internal_error() {
+    let mut pair = MachinePair::new();
+    let tunnel = &mut pair.gateway.tunnel;
+    tunnel.close(CloseReason::Shutdown, "bye");
+    let rejection = tunnel.open(1, OpenRequest::resource("db"), pair.now);
+    assert_eq!(rejection.unwrap_err().result, OpenResult::TunnelLost);
+}
+
+#[test]
 fn unanswered_open_times_out() {
     let mut pair = MachinePair::new();
     pair.gateway

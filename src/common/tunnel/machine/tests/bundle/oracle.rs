@@ -135,8 +135,8 @@ impl BundleSimulation {
             OpenResult::Busy => {
                 (self.has_tight_limits && record.offered == 0).then_some(LossCause::Busy)
             }
-            // The open never arrived, or the agent's application released it without an answer.
-            OpenResult::Internal if record.offered == 0 => Some(LossCause::OpenNotReceived),
+            OpenResult::TunnelLost => (record.offered == 0).then_some(LossCause::OpenNotReceived),
+            // The agent's application released the open without an answer.
             OpenResult::Internal => record.views[AGENT].aborted.then_some(LossCause::Aborted),
             OpenResult::AgentTimeout => {
                 let in_time =

@@ -444,7 +444,7 @@ fn tunnel_abandoned_before_joining_closes_immediately() {
         matches!(
             event,
             TunnelEvent::Opened {
-                result: OpenResult::Internal,
+                result: OpenResult::TunnelLost,
                 ..
             }
         )
