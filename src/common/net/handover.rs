@@ -36,7 +36,7 @@ pub struct PredecessorMetrics {
 ///
 /// A hot restart keeps the boot ID and passes it on in memory. Any other start, including that of a
 /// copied data directory, gets a new one. A handover and a clone therefore never look alike.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Generation {
     /// Increases with each start that is not a hot restart.
     pub boot_id: u64,

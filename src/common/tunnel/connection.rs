@@ -28,6 +28,7 @@ mod driver;
 mod first_read;
 mod handle;
 mod handshake;
+mod highest_offered;
 mod open;
 pub(crate) mod read_chunk;
 mod resume_timeout;
@@ -79,7 +80,7 @@ where
         process_budget.child(config.budget),
         bundle_state::now(),
     );
-    let shared = SharedBundle::new(Bundle::new(config, role));
+    let shared = SharedBundle::new(Bundle::new(config, role), Default::default());
     attach_tunnel(&shared, tunnel, wire, Vec::new())
 }
 

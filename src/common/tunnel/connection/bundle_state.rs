@@ -14,7 +14,9 @@ use warren_core::limits::retirement::DrainPeriod;
 
 use super::{
     PeerDrain, ProcessDrain, RetirementRequest, SessionError, TunnelClosed, TunnelHandle,
-    TunnelStatus, resume_timeout,
+    TunnelStatus,
+    highest_offered::HighestOffered,
+    resume_timeout,
     session_slot::{OpenState, SessionSink, SessionSlot},
 };
 use crate::{
@@ -75,6 +77,7 @@ pub(super) struct BundleState {
     /// whole.
     pub(super) drain: watch::Sender<Option<ProcessDrain>>,
     pub(super) fast_link: FastLinkDetector,
+    highest_offered: HighestOffered,
 }
 
 /// Per-tunnel state outside the state machine.
@@ -124,7 +127,8 @@ impl TunnelSignals {
 }
 
 impl SharedBundle {
-    pub(super) fn new(bundle: Bundle) -> Arc<Self> {
+    pub(super) fn new(mut bundle: Bundle, highest_offered: HighestOffered) -> Arc<Self> {
+        bundle.set_offered_before(highest_offered.get());
         let state = BundleState {
             bundle,
             slots: HashMap::default(),
@@ -133,6 +137,7 @@ impl SharedBundle {
             bulk_counts: None,
             drain: watch::Sender::new(None),
             fast_link: FastLinkDetector::default(),
+            highest_offered,
         };
         Arc::new(Self {
             state: Mutex::new(state),
@@ -359,6 +364,7 @@ impl BundleState {
     ) {
         match event {
             TunnelEvent::Incoming { session, request } => {
+                self.highest_offered.record(session);
                 self.slots.insert(session, SessionSlot::default());
                 self.tunnels
                     .entry(key)

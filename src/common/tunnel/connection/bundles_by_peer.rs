@@ -22,6 +22,7 @@ use super::{
     Driver, NegotiatedTunnel, Transport, TunnelClosed, TunnelHandle, attach_tunnel,
     bundle_state::{SharedBundle, now},
     handshake,
+    highest_offered::{HighestOffered, HighestOfferedByPeer},
     tcp_stats::{MetricDetail, sample_sockets},
 };
 use crate::{
@@ -49,6 +50,8 @@ struct BundlesInner {
     /// The bundles of each peer, by peer ID. There is one bundle for each run of the peer's
     /// process, newest last.
     peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
+    /// Only an agent fills this.
+    highest_offered: Mutex<HighestOfferedByPeer>,
     /// The processes for which [`crate::replica::resume_sessions`] is dialing or running a tunnel.
     resuming: Mutex<HashSet<GatewayProcess>>,
     has_handed_over: AtomicBool,
@@ -105,6 +108,7 @@ impl Bundles {
             config,
             process_budget,
             peers: Mutex::default(),
+            highest_offered: Mutex::default(),
             resuming: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
             drain: Mutex::default(),
@@ -390,7 +394,7 @@ impl Bundles {
         }
 
         let shared = existing.unwrap_or_else(|| {
-            let shared = SharedBundle::new(Bundle::new(self.inner.config.clone(), self.inner.role));
+            let shared = self.create_bundle(peer_id, process);
             bundles.push(PeerBundle {
                 process,
                 bundle: Arc::downgrade(&shared),
@@ -398,6 +402,24 @@ impl Bundles {
             shared
         });
         (shared, replaced)
+    }
+
+    fn create_bundle(&self, peer_id: u64, process: Generation) -> Arc<SharedBundle> {
+        let inner = &self.inner;
+
+        // An agent has a few gateways, whose IDs are stable. A gateway has any number of callers,
+        // and may not recognize one that returns, so it never denies having received a session.
+        let is_agent = inner.role == TunnelRole::Agent && inner.side == WebSocketSide::Client;
+        let highest_offered = if is_agent {
+            inner.highest_offered.lock().share(peer_id, process, now())
+        } else {
+            HighestOffered::unknown()
+        };
+
+        SharedBundle::new(
+            Bundle::new(inner.config.clone(), inner.role),
+            highest_offered,
+        )
     }
 }
 

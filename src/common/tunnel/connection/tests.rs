@@ -811,6 +811,77 @@ async fn open_is_not_sent_on_connection_closed_by_peer() {
     );
 }
 
+/// Adds a tunnel to the bundles of a gateway and an agent. Neither driver runs yet.
+async fn join_both(
+    gateway: &Bundles,
+    agent: &Bundles,
+    peer_id: u64,
+    connection_seq: u64,
+) -> [(TunnelHandle, Driver<DuplexStream>); 2] {
+    let (left, right) = duplex(64 * 1024);
+    let hello = Hello::new(1, connection_seq, 0);
+    let (left, right) = tokio::join!(
+        gateway.handshake(left, Bytes::new(), hello),
+        agent.handshake(right, Bytes::new(), hello),
+    );
+    [
+        gateway.join(1, left.unwrap()),
+        agent.join(peer_id, right.unwrap()),
+    ]
+}
+
+/// Loses a tunnel and the accepting end's bundle, and reconnects as `next_peer_id`. Returns the errors
+/// of an open that was delivered, and of one that was not.
+async fn lose_bundle(gateways: Bundles, agents: Bundles, next_peer_id: u64) -> [OpenError; 2] {
+    let [(gateway, driver), (agent, mut agent_driver)] = join_both(&gateways, &agents, 1, 1).await;
+    tokio::spawn(driver);
+    let open = async || {
+        let opened = gateway.open_early(OpenRequest::resource("db")).await;
+        let (stream, response) = opened.unwrap();
+        stream.send_bytes("pay 100".into()).await.unwrap();
+        (stream, response)
+    };
+
+    // The first request reaches the target. The agent's driver then stops, so its response and the
+    // second request are lost.
+    let (_first, delivered) = open().await;
+    let incoming = tokio::select! {
+        incoming = agent.accept() => incoming.unwrap(),
+        closed = &mut agent_driver => panic!("{closed:?}"),
+    };
+    let mut stream = incoming.accept();
+    assert_eq!(stream.read(&mut [0; 7]).await.unwrap(), 7);
+    let (_second, undelivered) = open().await;
+    sleep(SECOND / 10).await;
+    drop((stream, agent_driver, agent));
+    sleep(SECOND).await;
+    let process = Hello::new(1, 1, 0).process();
+    assert!(agents.find(1, process).is_none(), "the bundle is gone");
+
+    for (_, driver) in join_both(&gateways, &agents, next_peer_id, 2).await {
+        tokio::spawn(driver);
+    }
+    [delivered.await.unwrap_err(), undelivered.await.unwrap_err()]
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_bundle_denies_only_the_opens_that_no_earlier_one_received() {
+    let bundles = |role| Bundles::new(role, Config::default(), Budget::default());
+    let (gateway, agent) = (bundles(TunnelRole::Gateway), bundles(TunnelRole::Agent));
+    let [delivered, undelivered] = lose_bundle(gateway, agent, 1).await;
+    assert!(matches!(delivered, OpenError::Reset(_)), "{delivered:?}");
+    assert_eq!(undelivered.result(), Some(OpenResult::TunnelLost));
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_does_not_deny_the_opens_of_a_caller_that_it_has_forgotten() {
+    let bundles = |side, role| Bundles::with_side(side, role, Config::default(), Budget::default());
+    let caller = bundles(WebSocketSide::Client, TunnelRole::Gateway);
+    let gateway = bundles(WebSocketSide::Server, TunnelRole::Agent);
+    let [delivered, _] = lose_bundle(caller, gateway, 2).await;
+    assert!(matches!(delivered, OpenError::Reset(_)), "{delivered:?}");
+}
+
 #[tokio::test]
 async fn agent_can_read_preface_before_accepting() {
     for reads in [true, false] {

@@ -75,6 +75,8 @@ pub struct Bundle {
     completed: RecentSessions,
     /// On the agent, the sessions that were recently passed to the application to accept or reject.
     offered: RecentSessions,
+    /// On the agent, the highest session ID that earlier bundles of the same peer were offered, or 0.
+    offered_before: u64,
     bulk: Option<Box<BulkPool>>,
     modified: Vec<TunnelKey>,
     events: VecDeque<TunnelEvent>,
@@ -94,10 +96,16 @@ impl Bundle {
             stopped: BTreeSet::new(),
             completed: RecentSessions::default(),
             offered: RecentSessions::default(),
+            offered_before: 0,
             bulk: None,
             modified: Vec::new(),
             events: VecDeque::new(),
         }
+    }
+
+    /// Agent: tells a new bundle that earlier ones may have received the sessions up to this ID.
+    pub(crate) fn set_offered_before(&mut self, highest: u64) {
+        self.offered_before = highest;
     }
 
     /// Adds a bulk connection, or adds a tunnel and resumes parked sessions on it.

@@ -197,7 +197,7 @@ impl Bundle {
 
         let failure = if self.completed.contains(id) {
             ResumeResult::Finished
-        } else if self.offered.was_never_inserted(id) {
+        } else if id > self.offered_before && self.offered.was_never_inserted(id) {
             ResumeResult::NotReceived
         } else {
             ResumeResult::Unknown
