@@ -1,8 +1,8 @@
-//! What outlives an agent's bundle: the highest session ID that its peer has offered.
+//! Keeps the highest session ID that each gateway process has offered, across an agent's bundles.
 //!
 //! A bundle is dropped with its last tunnel and session. The gateway may then still be waiting for a
-//! response that was lost, and will ask the next bundle about that session. If it were told that its
-//! request had never arrived, it would send the caller's data to a target a second time.
+//! response that was lost, and will try to resume that session in the next bundle. If that bundle
+//! responded with `NotReceived`, the gateway would send the caller's data to a target a second time.
 
 use std::{
     collections::HashMap,
@@ -15,7 +15,8 @@ use std::{
 
 use warren_net::handover::Generation;
 
-/// How long an ID is kept after the peer's last bundle. A gateway waits far less for a response.
+/// The minimum time for which an ID is kept after the peer's last bundle. It must exceed the longest
+/// time that a gateway waits for the response to an open, which the agent's config does not give.
 const RETENTION: Duration = Duration::from_mins(10);
 
 /// The highest session ID that a peer process has offered, or 0. Clones share the value.

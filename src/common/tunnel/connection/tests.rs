@@ -867,7 +867,8 @@ async fn lose_bundle(gateways: Bundles, agents: Bundles, next_peer_id: u64) -> [
 #[tokio::test(start_paused = true)]
 async fn new_bundle_denies_only_the_opens_that_no_earlier_one_received() {
     let bundles = |role| Bundles::new(role, Config::default(), Budget::default());
-    let (gateway, agent) = (bundles(TunnelRole::Gateway), bundles(TunnelRole::Agent));
+    let gateway = bundles(TunnelRole::Gateway);
+    let agent = bundles(TunnelRole::Agent);
     let [delivered, undelivered] = lose_bundle(gateway, agent, 1).await;
     assert!(matches!(delivered, OpenError::Reset(_)), "{delivered:?}");
     assert_eq!(undelivered.result(), Some(OpenResult::TunnelLost));

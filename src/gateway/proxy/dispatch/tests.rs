@@ -526,7 +526,7 @@ async fn no_retry_starts_after_the_retry_window() {
     assert_eq!(attempt_results(&record), ["timeout", "timeout"]);
 }
 
-/// Stands in for a tunnel that breaks, and whose replacement shows that the request never arrived.
+/// Simulates a tunnel that breaks, and whose replacement reports that the request never arrived.
 fn report_lost_request_late(incoming: IncomingSession) {
     tokio::spawn(async move {
         sleep(incoming.request().deadline).await;
