@@ -28,8 +28,8 @@ mod driver;
 mod first_read;
 mod handle;
 mod handshake;
-mod highest_offered;
 mod open;
+mod peer_histories;
 pub(crate) mod read_chunk;
 mod resume_timeout;
 mod retirement;
@@ -80,7 +80,7 @@ where
         process_budget.child(config.budget),
         bundle_state::now(),
     );
-    let shared = SharedBundle::new(Bundle::new(config, role), Default::default());
+    let shared = SharedBundle::new(Bundle::new(config, role));
     attach_tunnel(&shared, tunnel, wire, Vec::new())
 }
 

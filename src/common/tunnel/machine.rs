@@ -61,6 +61,7 @@ mod session_entry;
 mod tests;
 mod transmit;
 
+pub(crate) use bundle::PeerHistory;
 pub use bundle::{BulkCounts, Bundle, TunnelKey};
 pub(crate) use config::PACKET_PAYLOAD_SIZE;
 pub use config::{Config, Liveness, MAX_BULK_CONNECTIONS, TunnelRole};

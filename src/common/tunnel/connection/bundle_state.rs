@@ -14,9 +14,7 @@ use warren_core::limits::retirement::DrainPeriod;
 
 use super::{
     PeerDrain, ProcessDrain, RetirementRequest, SessionError, TunnelClosed, TunnelHandle,
-    TunnelStatus,
-    highest_offered::HighestOffered,
-    resume_timeout,
+    TunnelStatus, resume_timeout,
     session_slot::{OpenState, SessionSink, SessionSlot},
 };
 use crate::{
@@ -77,7 +75,6 @@ pub(super) struct BundleState {
     /// whole.
     pub(super) drain: watch::Sender<Option<ProcessDrain>>,
     pub(super) fast_link: FastLinkDetector,
-    highest_offered: HighestOffered,
 }
 
 /// Per-tunnel state outside the state machine.
@@ -127,8 +124,7 @@ impl TunnelSignals {
 }
 
 impl SharedBundle {
-    pub(super) fn new(mut bundle: Bundle, highest_offered: HighestOffered) -> Arc<Self> {
-        bundle.set_offered_before(highest_offered.get());
+    pub(super) fn new(bundle: Bundle) -> Arc<Self> {
         let state = BundleState {
             bundle,
             slots: HashMap::default(),
@@ -137,7 +133,6 @@ impl SharedBundle {
             bulk_counts: None,
             drain: watch::Sender::new(None),
             fast_link: FastLinkDetector::default(),
-            highest_offered,
         };
         Arc::new(Self {
             state: Mutex::new(state),
@@ -364,7 +359,6 @@ impl BundleState {
     ) {
         match event {
             TunnelEvent::Incoming { session, request } => {
-                self.highest_offered.record(session);
                 self.slots.insert(session, SessionSlot::default());
                 self.tunnels
                     .entry(key)

@@ -22,12 +22,12 @@ use super::{
     Driver, NegotiatedTunnel, Transport, TunnelClosed, TunnelHandle, attach_tunnel,
     bundle_state::{SharedBundle, now},
     handshake,
-    highest_offered::{HighestOffered, HighestOfferedByPeer},
+    peer_histories::PeerHistories,
     tcp_stats::{MetricDetail, sample_sockets},
 };
 use crate::{
     frame::{CloseReason, Hello, ResetReason},
-    machine::{Bundle, Config, DRAIN_TIMEOUT_DETAIL, Tunnel, TunnelRole},
+    machine::{Bundle, Config, DRAIN_TIMEOUT_DETAIL, PeerHistory, Tunnel, TunnelRole},
     memory_budget::Budget,
     websocket::WebSocketSide,
 };
@@ -51,7 +51,7 @@ struct BundlesInner {
     /// process, newest last.
     peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
     /// Only an agent fills this.
-    highest_offered: Mutex<HighestOfferedByPeer>,
+    histories: Mutex<PeerHistories>,
     /// The processes for which [`crate::replica::resume_sessions`] is dialing or running a tunnel.
     resuming: Mutex<HashSet<GatewayProcess>>,
     has_handed_over: AtomicBool,
@@ -108,7 +108,7 @@ impl Bundles {
             config,
             process_budget,
             peers: Mutex::default(),
-            highest_offered: Mutex::default(),
+            histories: Mutex::default(),
             resuming: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
             drain: Mutex::default(),
@@ -410,16 +410,17 @@ impl Bundles {
         // An agent has a few gateways, whose IDs are stable. A gateway has any number of callers,
         // and may not recognize one that returns, so it never denies having received a session.
         let is_agent = inner.role == TunnelRole::Agent && inner.side == WebSocketSide::Client;
-        let highest_offered = if is_agent {
-            inner.highest_offered.lock().share(peer_id, process, now())
+        let history = if is_agent {
+            inner.histories.lock().share(peer_id, process, now())
         } else {
-            HighestOffered::unknown()
+            PeerHistory::unknown()
         };
 
-        SharedBundle::new(
-            Bundle::new(inner.config.clone(), inner.role),
-            highest_offered,
-        )
+        SharedBundle::new(Bundle::with_history(
+            inner.config.clone(),
+            inner.role,
+            history,
+        ))
     }
 }
 

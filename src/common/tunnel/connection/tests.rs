@@ -811,6 +811,21 @@ async fn open_is_not_sent_on_connection_closed_by_peer() {
     );
 }
 
+/// Returns the gateway's and the agent's end of a tunnel that has not joined a bundle yet.
+async fn handshake_both(
+    gateway: &Bundles,
+    agent: &Bundles,
+    connection_seq: u64,
+) -> [NegotiatedTunnel<DuplexStream>; 2] {
+    let (left, right) = duplex(64 * 1024);
+    let hello = Hello::new(1, connection_seq, 0);
+    let (left, right) = tokio::join!(
+        gateway.handshake(left, Bytes::new(), hello),
+        agent.handshake(right, Bytes::new(), hello),
+    );
+    [left.unwrap(), right.unwrap()]
+}
+
 /// Adds a tunnel to the bundles of a gateway and an agent. Neither driver runs yet.
 async fn join_both(
     gateway: &Bundles,
@@ -818,16 +833,8 @@ async fn join_both(
     peer_id: u64,
     connection_seq: u64,
 ) -> [(TunnelHandle, Driver<DuplexStream>); 2] {
-    let (left, right) = duplex(64 * 1024);
-    let hello = Hello::new(1, connection_seq, 0);
-    let (left, right) = tokio::join!(
-        gateway.handshake(left, Bytes::new(), hello),
-        agent.handshake(right, Bytes::new(), hello),
-    );
-    [
-        gateway.join(1, left.unwrap()),
-        agent.join(peer_id, right.unwrap()),
-    ]
+    let [left, right] = handshake_both(gateway, agent, connection_seq).await;
+    [gateway.join(1, left), agent.join(peer_id, right)]
 }
 
 /// Loses a tunnel and the accepting end's bundle, and reconnects as `next_peer_id`. Returns the errors
@@ -881,6 +888,55 @@ async fn gateway_does_not_deny_the_opens_of_a_caller_that_it_has_forgotten() {
     let gateway = bundles(WebSocketSide::Server, TunnelRole::Agent);
     let [delivered, _] = lose_bundle(caller, gateway, 2).await;
     assert!(matches!(delivered, OpenError::Reset(_)), "{delivered:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_open_is_not_delivered_by_a_tunnel_that_joins_a_later_bundle() {
+    let bundles = |role| Bundles::new(role, Config::default(), Budget::default());
+    let (gateways, agents) = (bundles(TunnelRole::Gateway), bundles(TunnelRole::Agent));
+
+    // The gateway sends a request and gives up on a tunnel that has not joined at the agent yet.
+    let [first, late] = handshake_both(&gateways, &agents, 1).await;
+    let (gateway, mut driver) = gateways.join(1, first);
+    let send = async {
+        let opened = gateway.open_early(OpenRequest::resource("db")).await;
+        let (stream, response) = opened.unwrap();
+        stream.send_bytes("pay 100".into()).await.unwrap();
+        sleep(SECOND / 10).await;
+        (stream, response)
+    };
+    let (_stream, response) = tokio::select! {
+        sent = send => sent,
+        closed = &mut driver => panic!("{closed:?}"),
+    };
+    drop(driver);
+
+    // The agent denies the request on a second tunnel, and drops its bundle with that tunnel.
+    let [(_, driver), (agent, agent_driver)] = join_both(&gateways, &agents, 1, 2).await;
+    tokio::spawn(driver);
+    let error = tokio::select! {
+        denied = response => denied.unwrap_err(),
+        closed = agent_driver => panic!("{closed:?}"),
+    };
+    assert_eq!(error.result(), Some(OpenResult::TunnelLost));
+    drop(agent);
+    sleep(SECOND).await;
+    let process = Hello::new(1, 1, 0).process();
+    assert!(agents.find(1, process).is_none(), "the bundle is gone");
+
+    let (agent, driver) = agents.join(1, late);
+    tokio::spawn(driver);
+    assert!(agent.accept().await.is_none(), "the request was delivered");
+
+    // The agent's next tunnel is not affected.
+    let [(gateway, driver), (agent, agent_driver)] = join_both(&gateways, &agents, 1, 3).await;
+    tokio::spawn(driver);
+    tokio::spawn(agent_driver);
+    let _opening = gateway
+        .open_early(OpenRequest::resource("db"))
+        .await
+        .unwrap();
+    assert!(agent.accept().await.is_some());
 }
 
 #[tokio::test]

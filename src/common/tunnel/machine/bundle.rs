@@ -41,6 +41,7 @@ mod bulk_demand;
 mod delivery_window;
 mod migration;
 mod parked;
+mod peer_history;
 mod queue_limit;
 mod recent_session_ids;
 
@@ -48,6 +49,8 @@ use abandoned_tunnels::AbandonedTunnels;
 pub use bulk::BulkCounts;
 use bulk::BulkPool;
 use parked::ParkedSessions;
+use peer_history::Offered;
+pub(crate) use peer_history::PeerHistory;
 use recent_session_ids::RecentSessions;
 
 /// Identifies a tunnel within its bundle. Keys are never reused.
@@ -75,8 +78,9 @@ pub struct Bundle {
     completed: RecentSessions,
     /// On the agent, the sessions that were recently passed to the application to accept or reject.
     offered: RecentSessions,
-    /// On the agent, the highest session ID that earlier bundles of the same peer were offered, or 0.
-    offered_before: u64,
+    history: PeerHistory,
+    /// On the agent, the sessions that earlier bundles of the same peer may have been offered.
+    offered_before: Offered,
     bulk: Option<Box<BulkPool>>,
     modified: Vec<TunnelKey>,
     events: VecDeque<TunnelEvent>,
@@ -85,6 +89,11 @@ pub struct Bundle {
 impl Bundle {
     /// Creates a bundle without tunnels.
     pub fn new(config: Config, role: TunnelRole) -> Self {
+        Self::with_history(config, role, PeerHistory::default())
+    }
+
+    /// Like [`Self::new`], for a peer that may have had a bundle before.
+    pub(crate) fn with_history(config: Config, role: TunnelRole, history: PeerHistory) -> Self {
         Self {
             config,
             role,
@@ -96,16 +105,12 @@ impl Bundle {
             stopped: BTreeSet::new(),
             completed: RecentSessions::default(),
             offered: RecentSessions::default(),
-            offered_before: 0,
+            offered_before: history.offered(),
+            history,
             bulk: None,
             modified: Vec::new(),
             events: VecDeque::new(),
         }
-    }
-
-    /// Agent: tells a new bundle that earlier ones may have received the sessions up to this ID.
-    pub(crate) fn set_offered_before(&mut self, highest: u64) {
-        self.offered_before = highest;
     }
 
     /// Adds a bulk connection, or adds a tunnel and resumes parked sessions on it.
@@ -121,7 +126,7 @@ impl Bundle {
             return key;
         }
 
-        let is_abandoned = self.abandoned.is_abandoned_by_peer(tunnel.connection_seq());
+        let is_abandoned = self.history.has_abandoned(tunnel.connection_seq());
         self.tunnels.insert(key, tunnel);
         if is_abandoned {
             self.close_tunnel(key, CloseReason::ConnectionLost, ABANDONED_BY_PEER, now);
@@ -214,6 +219,7 @@ impl Bundle {
                 .is_some_and(|tunnel| tunnel.has_session(id))
         {
             self.offered.insert(id);
+            self.history.record_offered(id);
             self.session_tunnels.insert(id, key);
         }
         result

@@ -10,9 +10,9 @@ use super::TunnelKey;
 
 /// Maximum number of abandoned tunnels that are remembered for each side. Older ones are forgotten,
 /// since the peer has detected their failure by then.
-const MAX_TRACKED: usize = 32;
+pub(super) const MAX_TRACKED: usize = 32;
 
-/// Tracks which tunnels either side has abandoned, and whether the peer has been notified. Tunnels
+/// Tracks which tunnels this side has abandoned, and whether the peer has been notified. Tunnels
 /// are identified by their `connection_seq`.
 #[derive(Debug, Default)]
 pub(super) struct AbandonedTunnels {
@@ -20,9 +20,6 @@ pub(super) struct AbandonedTunnels {
     /// because one tunnel can outlive any number of later ones.
     ended: VecDeque<EndedTunnel>,
     has_forgotten_tunnels: bool,
-    /// Tunnels that the peer has abandoned. Only those that have not joined this bundle yet matter,
-    /// and they were dialed recently, so the lowest number is forgotten first.
-    abandoned_by_peer: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
@@ -63,22 +60,10 @@ impl AbandonedTunnels {
         connection_seqs
     }
 
-    /// Records an `Abandon` frame from the peer.
-    pub(super) fn record_peer_abandoned(&mut self, connection_seq: u64) {
-        self.abandoned_by_peer.insert(connection_seq);
-        if self.abandoned_by_peer.len() > MAX_TRACKED {
-            self.abandoned_by_peer.pop_first();
-        }
-    }
-
     /// Returns `false` only if the tunnel has certainly not ended in this bundle.
     pub(super) fn may_have_ended(&self, connection_seq: u64) -> bool {
         let mut ended = self.ended.iter();
         self.has_forgotten_tunnels || ended.any(|tunnel| tunnel.connection_seq == connection_seq)
-    }
-
-    pub(super) fn is_abandoned_by_peer(&self, connection_seq: u64) -> bool {
-        self.abandoned_by_peer.contains(&connection_seq)
     }
 }
 

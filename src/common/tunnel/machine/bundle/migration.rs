@@ -197,7 +197,7 @@ impl Bundle {
 
         let failure = if self.completed.contains(id) {
             ResumeResult::Finished
-        } else if id > self.offered_before && self.offered.was_never_inserted(id) {
+        } else if !self.offered_before.may_include(id) && self.offered.was_never_inserted(id) {
             ResumeResult::NotReceived
         } else {
             ResumeResult::Unknown
@@ -218,7 +218,7 @@ impl Bundle {
     }
 
     fn handle_abandon(&mut self, sender: TunnelKey, connection_seq: u64, now: Instant) {
-        self.abandoned.record_peer_abandoned(connection_seq);
+        self.history.record_abandoned(connection_seq);
 
         let abandoned = self.tunnels.iter().find(|(key, tunnel)| {
             tunnel.connection_seq() == connection_seq
