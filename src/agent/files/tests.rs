@@ -474,6 +474,23 @@ async fn unreadable_directory_is_not_listed_as_empty() {
     assert_eq!(status, expected);
 }
 
+#[tokio::test]
+async fn propfind_is_refused_only_if_its_response_would_be_huge() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), false);
+    let status = async |namespace_length, property_count| {
+        let namespace = "n".repeat(namespace_length);
+        let properties = "<unknown/>".repeat(property_count);
+        let body = format!(
+            "<D:propfind xmlns:D='DAV:'><D:prop xmlns='urn:{namespace}'>{properties}</D:prop></D:propfind>"
+        );
+        request_status(&folder, "PROPFIND", "/", &[("depth", "0")], &body).await
+    };
+
+    assert_eq!(status(500, 200).await, 207);
+    assert_eq!(status(2000, 200).await, 400);
+}
+
 #[cfg(unix)]
 #[tokio::test]
 async fn proppatch_sets_the_modification_time_or_changes_nothing() {

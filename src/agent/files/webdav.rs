@@ -30,6 +30,9 @@ use crate::doctype::may_have_doctype;
 const MAX_XML_SIZE: usize = 64 << 10;
 /// Maximum nesting depth of an XML request body.
 const MAX_XML_DEPTH: usize = 32;
+/// Maximum total size of the namespace declarations that are in scope at each element of an XML
+/// request body, in bytes. A listing repeats them with each unknown property, for each of its entries.
+const MAX_XML_NAMESPACE_BYTES: usize = 256 << 10;
 /// The ownCloud extension with which a `PUT` sets the modification time, and its response confirms
 /// that.
 const OC_MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
@@ -239,8 +242,8 @@ async fn read_xml(body: Incoming) -> Result<Bytes, Refusal> {
     };
 
     let text = collected.to_bytes();
-    if may_have_doctype(&text) || is_too_deep(&text) {
-        let message = "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply";
+    if may_have_doctype(&text) || is_too_complex(&text) {
+        let message = "the request body must be UTF-8 XML, must not contain a DOCTYPE, and must not be nested too deeply or have too many elements";
         return Err(Refusal::new(StatusCode::BAD_REQUEST, message));
     }
     Ok(text)
@@ -363,17 +366,25 @@ fn error_response(status: StatusCode, message: &str) -> FolderResponse {
     response
 }
 
-fn is_too_deep(text: &[u8]) -> bool {
+/// Whether a document exceeds [`MAX_XML_DEPTH`] or [`MAX_XML_NAMESPACE_BYTES`].
+fn is_too_complex(text: &[u8]) -> bool {
     let mut depth = 0;
-    EventReader::new(text)
-        .into_iter()
-        .map_while(Result::ok)
-        .any(|event| {
-            match event {
-                XmlEvent::StartElement { .. } => depth += 1,
-                XmlEvent::EndElement { .. } => depth -= 1,
-                _ => {}
+    let mut namespace_bytes = 0;
+
+    for event in EventReader::new(text).into_iter().map_while(Result::ok) {
+        match event {
+            XmlEvent::StartElement { namespace, .. } => {
+                depth += 1;
+                for (prefix, uri) in &namespace {
+                    namespace_bytes += " xmlns:=''".len() + prefix.len() + uri.len();
+                }
             }
-            depth > MAX_XML_DEPTH
-        })
+            XmlEvent::EndElement { .. } => depth -= 1,
+            _ => {}
+        }
+        if depth > MAX_XML_DEPTH || namespace_bytes > MAX_XML_NAMESPACE_BYTES {
+            return true;
+        }
+    }
+    false
 }
