@@ -204,6 +204,12 @@ impl DavFileSystem for FolderFs {
 
     fn metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(async move {
+            // dav-server takes the ETag of an upload from here. Another one may have replaced the file
+            // already, and its ETag would let this client overwrite content that it has not seen.
+            if let Some(stored) = self.put.stored.get() {
+                return Ok(Box::new(stored.clone()) as Box<dyn DavMetaData>);
+            }
+
             let info = self.run_blocking(path, file_or_dir_metadata).await?;
             Ok(Box::new(FileInfo::from_metadata(&info)) as Box<dyn DavMetaData>)
         })
@@ -332,6 +338,11 @@ struct OpenFile {
 }
 
 impl OpenFile {
+    async fn info(&self) -> FsResult<FileInfo> {
+        let info = self.file.metadata().await.map_err(to_fs_error)?;
+        Ok(FileInfo::from_metadata(&Metadata::from_just_metadata(info)))
+    }
+
     fn without_upload(file: cap_std::fs::File) -> Self {
         Self {
             file: File::from_std(file.into_std()),
@@ -353,13 +364,7 @@ struct PendingUpload {
 
 impl DavFile for OpenFile {
     fn metadata(&mut self) -> FsFuture<'_, Box<dyn DavMetaData>> {
-        Box::pin(async {
-            let info = self.file.metadata().await.map_err(to_fs_error)?;
-            Ok(
-                Box::new(FileInfo::from_metadata(&Metadata::from_just_metadata(info)))
-                    as Box<dyn DavMetaData>,
-            )
-        })
+        Box::pin(async { Ok(Box::new(self.info().await?) as Box<dyn DavMetaData>) })
     }
 
     fn write_buf(&mut self, mut bytes: Box<dyn Buf + Send>) -> FsFuture<'_, ()> {
@@ -435,7 +440,13 @@ impl DavFile for OpenFile {
             renamed
                 .await
                 .map_err(|_| FsError::GeneralFailure)?
-                .map_err(to_fs_error)
+                .map_err(to_fs_error)?;
+
+            // The upload has succeeded, even if its metadata cannot be read.
+            if let Ok(info) = self.info().await {
+                let _ = upload.put.stored.set(info);
+            }
+            Ok(())
         })
     }
 }

@@ -69,6 +69,10 @@ impl DavMetaData for FileInfo {
         self.is_dir
     }
 
+    fn is_symlink(&self) -> bool {
+        false
+    }
+
     /// Has the form of a multipart upload's ETag, `HASH-PARTS`. Some S3 clients treat an ETag
     /// without a hyphen as an MD5 digest, and others take the text before it as a checksum.
     fn etag(&self) -> Option<String> {

@@ -348,6 +348,8 @@ struct PutContext {
     checksums: ChecksumVerifier,
     /// Why the upload was refused. dav-server passes on only a status.
     error: Arc<OnceLock<UploadError>>,
+    /// The file that the upload has stored.
+    stored: Arc<OnceLock<FileInfo>>,
 }
 
 #[derive(Debug, Error)]

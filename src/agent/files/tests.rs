@@ -491,6 +491,43 @@ async fn propfind_is_refused_only_if_its_response_would_be_huge() {
     assert_eq!(status(2000, 200).await, 400);
 }
 
+#[tokio::test]
+async fn upload_sets_a_modification_time_with_a_fraction() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), true);
+    let handler = folder.create_handler(Arc::default()).unwrap();
+
+    let headers = [("x-oc-mtime", "1700000000.5"), ("x-oc-ctime", "1.5")];
+    let response = open_response(handler, "PUT", "/a.txt", &headers, "a").await;
+    assert_eq!(response.status(), StatusCode::CREATED);
+    assert_eq!(response.headers()["x-oc-mtime"], "accepted");
+
+    let stored = fs::metadata(temp.path().join("a.txt")).unwrap();
+    let expected = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_500);
+    assert_eq!(stored.modified().unwrap(), expected);
+}
+
+#[tokio::test]
+async fn upload_does_not_get_the_etag_of_a_file_that_replaces_it() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), true);
+    let files = folder.create_handler(Arc::default()).unwrap().fs;
+    let path = DavPath::new("/a.txt").unwrap();
+
+    let options = DavOptions {
+        write: true,
+        truncate: true,
+        ..DavOptions::default()
+    };
+    let mut file = files.open(&path, options).await.unwrap();
+    file.write_bytes("mine".into()).await.unwrap();
+    file.flush().await.unwrap();
+    let own = file.metadata().await.unwrap().etag();
+
+    send_request(&folder, "PUT", "/a.txt", "another client's").await;
+    assert_eq!(files.metadata(&path).await.unwrap().etag(), own);
+}
+
 #[cfg(unix)]
 #[tokio::test]
 async fn proppatch_sets_the_modification_time_or_changes_nothing() {

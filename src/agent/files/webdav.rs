@@ -36,6 +36,8 @@ const MAX_XML_NAMESPACE_BYTES: usize = 256 << 10;
 /// The ownCloud extension with which a `PUT` sets the modification time, and its response confirms
 /// that.
 const OC_MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
+/// Its counterpart for the creation time, which folders ignore.
+const OC_CTIME: HeaderName = HeaderName::from_static("x-oc-ctime");
 /// The bytes in `Destination` that dav-server would drop, or take for a slash.
 const ESCAPED_IN_DESTINATION: &AsciiSet = &CONTROLS.add(b'\\');
 
@@ -67,6 +69,9 @@ async fn serve(
     let method = request.method().clone();
 
     let mut files = files_for_request(&handler.fs, &request)?;
+    // dav-server would reject a time with a fraction of a second.
+    request.headers_mut().remove(OC_MTIME);
+    request.headers_mut().remove(OC_CTIME);
     if let Some(path) = listed_path(&request) {
         files.listing = read_listing(&files, &path).await?;
     }
@@ -126,7 +131,7 @@ fn files_for_request(folder: &FolderFs, request: &Request<Incoming>) -> Result<F
         put: PutContext {
             mtime: requested_mtime(request)?,
             checksums: ChecksumVerifier::from_headers(headers),
-            error: Arc::default(),
+            ..PutContext::default()
         },
         ..folder.clone()
     })
