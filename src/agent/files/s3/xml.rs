@@ -13,6 +13,8 @@ use crate::doctype::may_have_doctype;
 const MAX_DOCUMENT_SIZE: usize = 4 << 20;
 /// Maximum nesting depth of a request document.
 const MAX_DEPTH: usize = 8;
+/// Maximum size of the namespaces in scope, in bytes. The parser copies them for each element.
+const MAX_NAMESPACE_BYTES: usize = 1 << 10;
 pub(super) const XML_DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
@@ -104,11 +106,22 @@ fn parse_records(text: &[u8], name: &str) -> Result<(Vec<XmlRecord>, XmlRecord),
     let mut value = String::new();
     for event in EventReader::new(text) {
         match event.map_err(|error| malformed(error.to_string()))? {
-            XmlEvent::StartElement { name: element, .. } => {
+            XmlEvent::StartElement {
+                name: element,
+                namespace,
+                ..
+            } => {
                 if path.len() == MAX_DEPTH {
                     return Err(malformed(format!(
                         "the XML body is nested more than {MAX_DEPTH} levels deep"
                     )));
+                }
+
+                let sizes = namespace
+                    .iter()
+                    .map(|(prefix, uri)| prefix.len() + uri.len());
+                if sizes.sum::<usize>() > MAX_NAMESPACE_BYTES {
+                    return Err(malformed("the XML body's namespaces are too long".into()));
                 }
 
                 path.push(element.local_name);
@@ -157,7 +170,8 @@ mod tests {
             [" a&b\r", " "]
         );
         assert_eq!(top_level["Quiet"], "true");
-        for wrong in ["<a><b></a>", &"<a>".repeat(MAX_DEPTH + 1)] {
+        let long_namespace = format!("<a xmlns='{}'/>", "n".repeat(MAX_NAMESPACE_BYTES));
+        for wrong in ["<a><b></a>", &"<a>".repeat(MAX_DEPTH + 1), &long_namespace] {
             assert_eq!(
                 parse_records(wrong.as_bytes(), "Object").unwrap_err().code,
                 "MalformedXML"
