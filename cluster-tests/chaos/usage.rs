@@ -10,7 +10,10 @@ use crate::oracle::InvariantResult;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Growth allowed beyond 10%, for bounded data that fills slowly (session records, the revision
 /// history) and memory that the allocator retains.
-const RESIDENT_SLACK: u64 = 12 << 20;
+const GATEWAY_SLACK: u64 = 12 << 20;
+/// The same for an agent. One that survives half an hour of faults grows by about 16 MiB, although
+/// its live heap is only about 4 MiB. The rest is free space in the allocator's pages.
+const AGENT_SLACK: u64 = 24 << 20;
 const FILES_SLACK: usize = 12;
 
 /// What one process holds.
@@ -19,21 +22,24 @@ pub(super) struct ProcessUsage {
     name: String,
     /// Anonymous resident memory, in bytes.
     resident: u64,
+    /// By how many bytes more than 10% that may grow.
+    resident_slack: u64,
     files: usize,
 }
 
 impl ProcessUsage {
-    fn measure(name: &str, process: &Process) -> Self {
+    fn measure(name: &str, process: &Process, resident_slack: u64) -> Self {
         Self {
             name: name.to_owned(),
             resident: process.anonymous_rss_bytes(),
+            resident_slack,
             files: usage::open_files(process.pid()),
         }
     }
 
     /// Returns whether this exceeds the baseline by more than 10% plus the slack.
     fn exceeds(&self, baseline: &Self) -> bool {
-        self.resident > baseline.resident * 11 / 10 + RESIDENT_SLACK
+        self.resident > baseline.resident * 11 / 10 + self.resident_slack
             || self.files > baseline.files * 11 / 10 + FILES_SLACK
     }
 }
@@ -43,10 +49,9 @@ pub(super) fn measure(site: &Site) -> Vec<ProcessUsage> {
     let agents = site
         .agents
         .iter()
-        .map(|agent| ProcessUsage::measure(&agent.name, &agent.process));
-    agents
-        .chain([ProcessUsage::measure("gateway", &site.gateway)])
-        .collect()
+        .map(|agent| ProcessUsage::measure(&agent.name, &agent.process, AGENT_SLACK));
+    let gateway = ProcessUsage::measure("gateway", &site.gateway, GATEWAY_SLACK);
+    agents.chain([gateway]).collect()
 }
 
 /// Waits, still under load, until usage returns to the baseline.
