@@ -11,8 +11,10 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Growth allowed beyond 10%, for bounded data that fills slowly (session records, the revision
 /// history) and memory that the allocator retains.
 const GATEWAY_SLACK: u64 = 12 << 20;
-/// The same for an agent. One that survives half an hour of faults grows by about 16 MiB, although
-/// its live heap is only about 4 MiB. The rest is free space in the allocator's pages.
+/// The same for an agent, which renews its certificate every 30 seconds here. Each renewal calls
+/// `block_in_place`, which moves the runtime's worker to another thread, and the constant edits keep
+/// all of those threads alive. The allocator holds partly used pages for each, so an agent grows by
+/// about 16 MiB in half an hour, although its live heap is only about 4 MiB.
 const AGENT_SLACK: u64 = 24 << 20;
 const FILES_SLACK: usize = 12;
 
