@@ -10,12 +10,7 @@ use crate::oracle::InvariantResult;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Growth allowed beyond 10%, for bounded data that fills slowly (session records, the revision
 /// history) and memory that the allocator retains.
-const GATEWAY_SLACK: u64 = 12 << 20;
-/// The same for an agent, which renews its certificate every 30 seconds here. Each renewal calls
-/// `block_in_place`, which moves the runtime's worker to another thread, and the constant edits keep
-/// all of those threads alive. The allocator holds partly used pages for each, so an agent grows by
-/// about 16 MiB in half an hour, although its live heap is only about 4 MiB.
-const AGENT_SLACK: u64 = 24 << 20;
+const RESIDENT_SLACK: u64 = 12 << 20;
 const FILES_SLACK: usize = 12;
 
 /// What one process holds.
@@ -24,24 +19,21 @@ pub(super) struct ProcessUsage {
     name: String,
     /// Anonymous resident memory, in bytes.
     resident: u64,
-    /// By how many bytes more than 10% that may grow.
-    resident_slack: u64,
     files: usize,
 }
 
 impl ProcessUsage {
-    fn measure(name: &str, process: &Process, resident_slack: u64) -> Self {
+    fn measure(name: &str, process: &Process) -> Self {
         Self {
             name: name.to_owned(),
             resident: process.anonymous_rss_bytes(),
-            resident_slack,
             files: usage::open_files(process.pid()),
         }
     }
 
     /// Returns whether this exceeds the baseline by more than 10% plus the slack.
     fn exceeds(&self, baseline: &Self) -> bool {
-        self.resident > baseline.resident * 11 / 10 + self.resident_slack
+        self.resident > baseline.resident * 11 / 10 + RESIDENT_SLACK
             || self.files > baseline.files * 11 / 10 + FILES_SLACK
     }
 }
@@ -51,9 +43,10 @@ pub(super) fn measure(site: &Site) -> Vec<ProcessUsage> {
     let agents = site
         .agents
         .iter()
-        .map(|agent| ProcessUsage::measure(&agent.name, &agent.process, AGENT_SLACK));
-    let gateway = ProcessUsage::measure("gateway", &site.gateway, GATEWAY_SLACK);
-    agents.chain([gateway]).collect()
+        .map(|agent| ProcessUsage::measure(&agent.name, &agent.process));
+    agents
+        .chain([ProcessUsage::measure("gateway", &site.gateway)])
+        .collect()
 }
 
 /// Waits, still under load, until usage returns to the baseline.
