@@ -501,11 +501,11 @@ impl AgentIdentity {
 
     /// Uses a renewed certificate for new handshakes, without storing it yet. A certificate for
     /// another agent or key is rejected, and nothing changes.
-    pub(crate) fn replace_certificate(
+    pub(crate) async fn replace_certificate(
         &self,
         issued: &IssuedCertificate,
     ) -> Result<(), StoredIdentityError> {
-        self.use_certificate(issued)?;
+        self.use_certificate(issued).await?;
         *self.unsaved.lock() = Some(issued.clone());
         Ok(())
     }
@@ -513,7 +513,8 @@ impl AgentIdentity {
     /// Uses the stored certificate, which this process's successor may have renewed.
     pub(crate) async fn reload_certificate(&self) -> Result<(), StoredIdentityError> {
         let data_dir = self.data_dir.clone();
-        self.use_certificate(&offload!(data_dir.load_certificate()).await?)
+        let stored = offload!(data_dir.load_certificate()).await?;
+        self.use_certificate(&stored).await
     }
 
     /// Adopts each CA revocation that this process's successors store. Never returns.
@@ -522,7 +523,7 @@ impl AgentIdentity {
             let data_dir = self.data_dir.clone();
             if let Ok(stored) = offload!(data_dir.load_certificate()).await
                 && self.trusts_ca_revoked_by(&stored.bundle)
-                && let Err(error) = self.use_certificate(&stored)
+                && let Err(error) = self.use_certificate(&stored).await
             {
                 warren_net::sampled!(
                     warn,
@@ -542,10 +543,12 @@ impl AgentIdentity {
             .any(|root| tls::is_revoked(root, bundle))
     }
 
-    fn use_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
+    async fn use_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
+        let ca = self.ca.clone();
+        let bundle = issued.bundle.clone();
+        let gateways = offload!(tls::gateway_roots(ca.as_deref(), Some(&bundle))).await?;
+
         let peers = tls::roots_from_pem(&issued.bundle)?;
-        let gateways =
-            block_in_place!(tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle)))?;
         let renewed = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
         self.check_agent_id(&renewed, SystemTime::now())?;
         let is_revocation = self.trusts_ca_revoked_by(&issued.bundle);
@@ -646,8 +649,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn identity_is_stored_and_renewed() {
+    #[tokio::test]
+    async fn identity_is_stored_and_renewed() {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(&temp.path().join("deep/data")).unwrap();
         let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
@@ -662,7 +665,7 @@ mod tests {
         assert_eq!(identity.ids, agent_ids(7));
         let before = identity.certificate.leaf();
         let renewed = issue(&authority, &agent_ids(7), &identity.create_csr().unwrap());
-        identity.replace_certificate(&renewed).unwrap();
+        identity.replace_certificate(&renewed).await.unwrap();
         identity.save_certificate().unwrap();
         assert_ne!(identity.certificate.leaf(), before);
         let reloaded = data_dir.load_identity(Some(&ca)).unwrap().unwrap();
@@ -771,8 +774,8 @@ mod tests {
         );
     }
 
-    #[test]
-    fn mismatched_certificate_is_rejected() {
+    #[tokio::test]
+    async fn mismatched_certificate_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(temp.path()).unwrap();
         let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
@@ -787,7 +790,7 @@ mod tests {
         let before = identity.certificate.leaf();
         let other_agent = issue(&authority, &agent_ids(8), &csr);
         assert!(matches!(
-            identity.replace_certificate(&other_agent),
+            identity.replace_certificate(&other_agent).await,
             Err(StoredIdentityError::AgentMismatch { .. })
         ));
         let other_key = issue(
@@ -796,7 +799,7 @@ mod tests {
             &PrivateKey::generate().unwrap().csr_der().unwrap(),
         );
         assert!(matches!(
-            identity.replace_certificate(&other_key),
+            identity.replace_certificate(&other_key).await,
             Err(StoredIdentityError::Tls(_))
         ));
         assert_eq!(identity.certificate.leaf(), before);
@@ -805,6 +808,24 @@ mod tests {
             data_dir.load_identity(None),
             Err(StoredIdentityError::Missing { .. })
         ));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn renewals_leave_the_worker_on_its_thread() {
+        let site = crate::testing::TestSite::new();
+        let identity = site.create_identity(1, 1);
+        let csr = identity.create_csr().unwrap();
+        let renewed = site.issue_certificate(&csr, identity.ids.group, identity.ids.agent);
+
+        let renewals = tokio::spawn(async move {
+            let worker = std::thread::current().id();
+            for _ in 0..100 {
+                identity.replace_certificate(&renewed).await.unwrap();
+                tokio::task::yield_now().await;
+                assert_eq!(std::thread::current().id(), worker);
+            }
+        });
+        renewals.await.unwrap();
     }
 
     #[tokio::test]
@@ -816,7 +837,7 @@ mod tests {
         let csr = identity.create_csr().unwrap();
         let renewed = site.issue_certificate(&csr, identity.ids.group, identity.ids.agent);
         let stalled = identity.saving.lock();
-        identity.replace_certificate(&renewed).unwrap();
+        identity.replace_certificate(&renewed).await.unwrap();
         identity.clone().try_save_certificate().await;
         assert_ne!(identity.certificate.leaf(), before);
         assert_ne!(identity.data_dir.load_certificate().unwrap(), renewed);

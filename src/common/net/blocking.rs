@@ -29,7 +29,10 @@ macro_rules! offload {
 }
 
 /// Evaluates an expression that blocks the current task, including its timeouts, but no other.
-/// Use [`offload!`](crate::offload) instead if traffic depends on the task.
+///
+/// Use [`offload!`](crate::offload) instead if traffic depends on the task, or if the call recurs.
+/// Each call can move the runtime's worker to another thread, and the allocator then holds a few
+/// MiB for the previous one until it exits.
 #[macro_export]
 macro_rules! block_in_place {
     ($work:expr) => {{

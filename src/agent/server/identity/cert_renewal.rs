@@ -393,7 +393,7 @@ impl RenewalTask {
     }
 
     async fn install_certificate(&self, issued: &IssuedCertificate) -> Result<(), RenewalError> {
-        self.identity.replace_certificate(issued)?;
+        self.identity.replace_certificate(issued).await?;
         self.identity.clone().try_save_certificate().await;
         // A full channel already holds a notification.
         let _ = self.renewed.try_send(());
@@ -643,7 +643,7 @@ mod tests {
             identity.ids.agent,
             SystemTime::now() - DAY,
         );
-        identity.replace_certificate(&expired).unwrap();
+        identity.replace_certificate(&expired).await.unwrap();
         let (renewal, _) = renewal_task(&gateway, &identity, "old");
         let schedule = renewal.compute_renewal_schedule().unwrap();
         assert_eq!(schedule.urgency(SystemTime::now()), RenewalUrgency::Expired);

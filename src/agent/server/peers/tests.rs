@@ -115,7 +115,7 @@ async fn open_connections_survive_a_ca_rotation_but_not_a_revocation() {
         if is_revoked {
             issued.bundle += &tls::revocation_lines(&site.authority.bundle_pem()).unwrap();
         }
-        identity.replace_certificate(&issued).unwrap();
+        identity.replace_certificate(&issued).await.unwrap();
         let message = ping().await;
         assert_eq!(
             message != rejection,

@@ -254,7 +254,7 @@ impl ClientTunnelDialer {
         let mut reporter = DedupReporter::default();
         loop {
             sleep(delay).await;
-            block_in_place!(self.reload_ca());
+            self.reload_ca().await;
 
             let selector = match previous {
                 Some(previous) if self.bundles.has_parked_resources(&previous) => {
@@ -357,11 +357,13 @@ impl ClientTunnelDialer {
 
     /// Rereads the CA certificate, which changes when the gateway's CA is rotated. Keeps the
     /// previous one if it came from a pipe or its file is being rewritten.
-    #[allow(clippy::disallowed_methods, reason = "blocking API")]
-    fn reload_ca(&mut self) {
-        if self.config.ca.as_ref().is_none_or(|path| path.is_file())
-            && let Ok(gateway) = GatewayDialer::new(&self.config)
-        {
+    async fn reload_ca(&mut self) {
+        let config = self.config.clone();
+        let reloaded = offload!({
+            let is_rereadable = config.ca.as_ref().is_none_or(|path| path.is_file());
+            is_rereadable.then(|| GatewayDialer::new(&config))
+        });
+        if let Some(Ok(gateway)) = reloaded.await {
             self.gateway = gateway;
         }
     }
