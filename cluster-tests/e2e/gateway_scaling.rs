@@ -22,6 +22,7 @@ use warren_testkit::{
 };
 
 mod light_agent;
+pub(crate) mod offline_customers;
 
 use light_agent::LightAgent;
 
@@ -62,11 +63,7 @@ pub(crate) fn run_command(args: &ScalingArgs) -> ExitCode {
         tunnel.ping_interval = Duration::from_secs(3_600);
     }
     let mut deployment = Deployment::start(&postgres.create_database("warren"), 1, &config);
-    let runtime = Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .expect("a runtime");
+    let runtime = start_runtime();
     let agents = in_parallel(&deployment, args.agents, |api, number| {
         enroll(&deployment, api, number)
     });
@@ -98,6 +95,15 @@ pub(crate) fn run_command(args: &ScalingArgs) -> ExitCode {
         return ExitCode::from(crate::MISSED_GOAL);
     }
     ExitCode::SUCCESS
+}
+
+/// The agents get one thread, which leaves a core for the gateways.
+fn start_runtime() -> Runtime {
+    Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .expect("a runtime")
 }
 
 /// Returns the results of `create` for the numbers below `count`, in order.
@@ -135,7 +141,7 @@ fn enroll(deployment: &Deployment, api: &RpcClient, number: usize) -> LightAgent
         .expect("a customer");
     let request = v1::CreateGroupRequest {
         name: "site".to_owned(),
-        customer,
+        customer: customer.clone(),
         expected_agents: 1,
         ..Default::default()
     };
@@ -149,7 +155,7 @@ fn enroll(deployment: &Deployment, api: &RpcClient, number: usize) -> LightAgent
     let created: v1::CreateTokenResponse = api
         .call("Tokens/Create", request, TIMEOUT)
         .expect("a token");
-    LightAgent::enroll(&deployment.site, api, &created.token)
+    LightAgent::enroll(&deployment.site, api, customer, &created.token)
 }
 
 /// Returns the resource's port.
@@ -222,13 +228,18 @@ fn measure_round(deployment: &mut Deployment, ports: &[u16], args: &ScalingArgs)
 
 /// Prints the median time of a scrape.
 fn measure_scrape(gateway: &mut Process) {
+    let time = median_time(|| drop(http::metrics(gateway.address("metrics"))));
+    println!("{:8}  scrape    {time:.0?}", "");
+}
+
+fn median_time(mut run: impl FnMut()) -> Duration {
     let mut times = [(); 9].map(|()| {
         let started = Instant::now();
-        http::metrics(gateway.address("metrics"));
+        run();
         started.elapsed()
     });
     times.sort();
-    println!("{:8}  scrape    {:.0?}", "", times[times.len() / 2]);
+    times[times.len() / 2]
 }
 
 fn measure(deployment: &mut Deployment, load: &str, run: impl FnOnce()) -> f64 {

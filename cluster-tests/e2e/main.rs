@@ -31,9 +31,13 @@ mod thundering_herd;
 /// line gives the figures, and `.ci/release-check` copies it to the record.
 const MISSED_GOAL: u8 = 3;
 
-const TESTS: [(&str, fn()); 10] = [
+const TESTS: [(&str, fn()); 11] = [
     ("lease_closing", leases::closing::run_benchmark),
     ("distant_store", leases::distant_store::run_benchmark),
+    (
+        "offline_customers",
+        gateway_scaling::offline_customers::run_benchmark,
+    ),
     ("noisy_neighbor", noisy_neighbor::run_benchmark),
     ("authorization", authorization::run_test),
     ("resume", resume::run_test),

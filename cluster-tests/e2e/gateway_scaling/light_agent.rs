@@ -51,6 +51,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 /// Clones share their state.
 #[derive(Debug, Clone)]
 pub(super) struct LightAgent {
+    pub(super) customer: String,
     /// The group's ID.
     pub(super) group: String,
     tls: Arc<ClientConfig>,
@@ -61,7 +62,7 @@ pub(super) struct LightAgent {
 
 impl LightAgent {
     /// Enrolls through `api`, and starts a group of one.
-    pub(super) fn enroll(site: &Site, api: &RpcClient, token: &str) -> Self {
+    pub(super) fn enroll(site: &Site, api: &RpcClient, customer: String, token: &str) -> Self {
         let key = PrivateKey::generate().expect("a key");
         let request = v1::EnrollRequest {
             token: token.to_owned(),
@@ -90,6 +91,7 @@ impl LightAgent {
             .expect("the agent may start its group");
         let id = enrolled.agent_id.parse().expect("an agent ID");
         Self {
+            customer,
             group: enrolled.group_id,
             tls,
             instance: AgentInstance::after(None, now_ms(), 0),
